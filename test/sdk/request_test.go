@@ -205,6 +205,15 @@ var requestCases = []Case{
 		c.Request(x.Add(1), Transaction(x.Add(2), x.Read()), c.Then(func() { x.Is(100) })).OK("103")
 		x.Is(103)
 	}},
+	{Name: "L1/the caller gets the error of a nested transaction function unchanged", Layer: ProtocolRule, Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(x.Add(1), Transaction(x.Add(2), Fail(402))).Fails("other", "failed on purpose")
+		x.Is(100)
+
+		// A conflict still takes precedence, and is retried.
+		c.Transaction(Transaction(x.Add(1), c.InRun(1, c.Replies(409, "failed conflict")))).OK().Ran(4) // both functions, twice
+		x.Is(101)
+	}},
 	{Name: "L1/a transaction function that fails inside a run forbids the commit", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		c.Request(Try(Transaction(c.Row("a").Add(1), Fail(500)))).Fails("rollback-only")
 	}},

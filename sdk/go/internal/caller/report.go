@@ -26,8 +26,8 @@ var (
 )
 
 // classify names the failure of a run that has ended before its Submit.
-func classify(ctx context.Context, r *request.Request) string {
-	switch f := r.Failures.Failure(); {
+func classify(ctx context.Context, r *request.Request, own error) string {
+	switch f := r.Failures.Overriding(own); {
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():
 		return "UNAVAILABLE"
 	case f != nil:

@@ -42,11 +42,11 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 
-	retry, err := t.work(ctx, r, f, func() {
+	retry, err := t.work(ctx, r, f, func(own error) {
 		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
 			t.suspects.add(t.Name)
 		}
-		failure := classify(ctx, r) // before the rollback takes time
+		failure := classify(ctx, r, own) // before the rollback takes time
 		t.abandon(ctx, st, r)
 		t.noteFailure(st, r, failure)
 		runCallbacks(r, false)
@@ -83,19 +83,20 @@ func (t *transaction) warnOfSubtransactions(r *request.Request) {
 	}
 }
 
-// work calls f and prepares. After an error or a panic, it calls rollback.
-func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func()) (retry bool, err error) {
+// work calls f and prepares. After an error or a panic, it calls rollback with what f has returned.
+func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func(own error)) (retry bool, err error) {
+	var own error
 	prepared := false
 	defer func() {
 		if !prepared {
-			rollback()
+			rollback(own)
 		}
 	}()
 
 	release := r.ClaimGoroutine()
 	defer release()
 
-	own := f(r.Context())
+	own = f(r.Context())
 	t.warnOfSubtransactions(r)
 	if own == nil {
 		if err = r.Prepare(); err == nil || r.Effects.Summary().OnePhase.MayHaveCommitted() {
@@ -105,7 +106,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 	}
 
 	// A failure of the run takes precedence, because the function's error is probably only its consequence.
-	if failure := r.Failures.Failure(); failure != nil {
+	if failure := r.Failures.Overriding(own); failure != nil {
 		retry = failure.Kind == wire.ErrConflict
 		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r) {
 			t.repeatedCalls, retry = t.repeatedCalls+1, true

@@ -53,7 +53,7 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 		_ = r.Settle(false)
 		runCallbacks(r, false)
 	}
-	if retry, err := t.work(ctx, r, f, rollback); err != nil {
+	if retry, err := t.work(ctx, r, f, func(error) { rollback() }); err != nil {
 		return result, retry, err
 	}
 	if t.test.forceRetry && t.retries == 0 && t.mayRetry() {

@@ -44,7 +44,7 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	err = errors.New("it panicked")
 	defer func() {
 		if err != nil {
-			_ = r.SetRollbackOnly("the function of a nested transaction failed", err)
+			_ = r.SetRollbackOnly(wire.NestedFunctionFailed, err)
 		}
 	}()
 

@@ -18,6 +18,9 @@ type Failures struct {
 	handlerWasClean bool     // it has returned, and there was no failure then
 }
 
+// NestedFunctionFailed is the message of the failure that a nested transaction function leaves if it fails.
+const NestedFunctionFailed = "the function of a nested transaction failed"
+
 // NewFailures returns an empty collection.
 func NewFailures() *Failures { return &Failures{failed: make(chan struct{})} }
 
@@ -26,6 +29,16 @@ func (fs *Failures) Failure() *Failure {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	return fs.failure
+}
+
+// Overriding returns the failure that takes precedence over own, which the caller's function has returned, or nil.
+// That of a nested function adds nothing to an error of the outer one.
+func (fs *Failures) Overriding(own error) *Failure {
+	f := fs.Failure()
+	if f != nil && f.Message == NestedFunctionFailed && own != nil {
+		return nil
+	}
+	return f
 }
 
 // Failed returns a channel that the first failure closes.

@@ -111,8 +111,7 @@ export class Client {
 
       return { id, onePhase: false, pending: [], results: {}, value: await work({ id, signal }) };
     } catch (cause) {
-      if (!request.failure)
-        request.failures.fail("rollback-only", "the function of a nested transaction failed", { cause });
+      request.failures.failNestedFunction(cause);
       throw cause;
     }
   }

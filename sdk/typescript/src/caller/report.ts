@@ -25,8 +25,9 @@ const CONFLICTS: Record<ConflictKind, string> = {
 };
 
 /** Classifies a run that has failed before its Submit. */
-export function failureOf({ failures, signal }: Request): string {
-  const { failure, conflict = "other", unavailable } = failures;
+export function failureOf({ failures, signal }: Request, error: unknown): string {
+  const { conflict = "other", unavailable } = failures;
+  const failure = failures.overriding(error);
   if (failure?.kind === "conflict") return CONFLICTS[conflict];
   if (failure?.kind === "rollback-only" && unavailable) return "UNAVAILABLE";
   if (failure) return failure.kind.toUpperCase().replace("-", "_");

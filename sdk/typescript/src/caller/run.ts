@@ -79,7 +79,7 @@ export class Run<T> {
     // Phase one: do the work and prepare it. After an error nothing can have committed, so a rollback is always safe.
     const value = await this.#prepare(request).catch(async (error: unknown) => {
       const reported = this.#explain(request, error);
-      const failure = failureOf(request);
+      const failure = failureOf(request, error);
       if (failure === "LOCK_TIMEOUT") lockTimeout.exceeded?.();
 
       await request.drainBriefly();
@@ -156,7 +156,8 @@ export class Run<T> {
   }
 
   /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */
-  #explain({ failure, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
+  #explain({ failures, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
+    const failure = failures.overriding(error);
     if (!failure) return error;
 
     const { id, kind, message, participant } = failure;

@@ -25,6 +25,7 @@ export class Failures {
   unavailable = false;
   /** The first reason of `forbidSuccess`. */
   veto?: string;
+  #ofNestedFunction?: ConcordatError;
 
   constructor(
     private readonly id: string,
@@ -49,6 +50,18 @@ export class Failures {
     const advice = detail?.includes(RISK_OF_INDEPENDENCE) ? "" : `; ${SECOND_CALL_ADVICE[holdMode]}`;
     const message = `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction${advice}`;
     return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
+  }
+
+  /** Forbids the commit, because the outer function may catch the error and return. */
+  failNestedFunction(cause: unknown): void {
+    if (this.failure) return;
+    this.#ofNestedFunction = this.fail("rollback-only", "the function of a nested transaction failed", { cause });
+  }
+
+  /** Returns the failure that takes precedence over the error that has ended a run. A nested function's adds nothing. */
+  overriding(error: unknown): ConcordatError<FailureKind> | undefined {
+    const isOwnError = this.failure === this.#ofNestedFunction && error !== this.failure;
+    return isOwnError ? undefined : this.failure;
   }
 
   failSessionLock(): ConcordatError {

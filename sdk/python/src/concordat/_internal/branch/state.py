@@ -43,6 +43,7 @@ class RunState:
         self.before_vote: list[Callable[[], object]] = []  # called only if the request would succeed
 
         self.failure: Failure | None = None
+        self._failed_in_nested_function = False
         self.unavailable = False  # a database or service could not take part; only the report depends on it (L14)
         self.ended = False  # it takes no more work
         self.voted = False  # the failure is final
@@ -66,6 +67,17 @@ class RunState:
         """Forbid the commit. An earlier failure stays, because it may be the reason, and a conflict may be retried."""
         with self.mutex:
             return self.fail(self.failure or Failure(RollbackOnlyError, message, cause))
+
+    def nested_function_failed(self, raised: BaseException) -> None:
+        """Forbid the commit, because the outer function may catch the exception and return."""
+        with self.mutex:
+            if self.may_commit():
+                self._failed_in_nested_function = True
+                self.forbid(f"the function of a nested transaction failed: {raised!r}", raised)
+
+    def failure_overrides(self, raised: BaseException) -> bool:
+        """Return whether the caller gets the run's failure instead of what its function has raised."""
+        return self.failure is not None and not self._failed_in_nested_function and isinstance(raised, Exception)
 
     def check(self) -> None:
         """Raise an error unless the request may do more work."""

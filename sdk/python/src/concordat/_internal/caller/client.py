@@ -265,5 +265,5 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
     try:
         return await runtime.call(function, request.state.remaining())
     except BaseException as error:
-        request.state.forbid(f"the function of a nested transaction failed: {error!r}", error)
+        request.state.nested_function_failed(error)
         raise

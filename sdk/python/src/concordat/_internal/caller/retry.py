@@ -149,7 +149,7 @@ class Transaction:
         if result:
             return replace(result, value=value)
 
-        if raised and not (run.state.failure and isinstance(raised, Exception)):
+        if raised and not run.state.failure_overrides(raised):
             self._report.was_raised_by_function = True
             self._report.note_failure("UNAVAILABLE" if run.state.unavailable else "APPLICATION_ERROR")
             if isinstance(raised, Exception) and not run.in_test_mode:

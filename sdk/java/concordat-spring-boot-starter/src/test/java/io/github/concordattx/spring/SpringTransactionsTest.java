@@ -192,6 +192,15 @@ class SpringTransactionsTest {
     }
 
     @Test
+    void theExceptionOfANestedMethodReachesTheCaller() {
+        Exception declined = new Exception("declined");
+        assertThatThrownBy(() -> shop.run(() -> shop.run(() -> {
+                    throw declined;
+                })))
+                .isSameAs(declined);
+    }
+
+    @Test
     void onlyAListedExceptionCommits() {
         decline(() -> annotated.save("declined"));
         assertThatThrownBy(() -> shop.run(() -> {

@@ -34,7 +34,7 @@ public final class NestedFunctions {
         try {
             return new Result<>(function.call(), request.run.id, List.of(), false);
         } catch (Throwable e) {
-            request.run.failUnlessFailed("the function of a nested transaction failed: " + e, e);
+            request.run.nestedFunctionFailed(e);
             throw e;
         }
     }

@@ -90,8 +90,7 @@ final class Run {
             request.run.checkTimeout();
             giveUp();
 
-            // The application may have wrapped a conflict in an exception of its own, and still wants the retry.
-            if (request.run.failure() != null && e instanceof Exception) {
+            if (request.run.failureOverrides(e)) {
                 throw failed(e);
             }
             report.functionFailed(request, e);

@@ -83,7 +83,7 @@ public final class TestModeCoordinator implements Coordinator {
         try {
             value = FrameworkHooks.call(request, function);
         } catch (Throwable e) {
-            if (e instanceof Exception) {
+            if (request.run.failureOverrides(e)) {
                 throwFailure(request, e);
             }
             throw e;

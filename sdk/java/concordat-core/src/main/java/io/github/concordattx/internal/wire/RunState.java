@@ -35,6 +35,7 @@ public final class RunState {
     /** Logs a remark about this request's route or transaction, unless it has been logged for that already. */
     private volatile Consumer<String> warnings = remark -> {};
 
+    private volatile boolean failedInNestedFunction;
     private volatile boolean timedOut;
     private volatile boolean ended;
 
@@ -131,6 +132,23 @@ public final class RunState {
         if (failure == null) {
             fail(Failure.rollbackOnly(message, cause));
         }
+    }
+
+    /** Forbids the commit, because the outer function may catch the exception and return. */
+    public synchronized void nestedFunctionFailed(Throwable thrown) {
+        checkTimeout();
+        if (failure == null) {
+            failedInNestedFunction = true;
+            fail(Failure.rollbackOnly("the function of a nested transaction failed: " + thrown, thrown));
+        }
+    }
+
+    /**
+     * Returns whether the caller gets the run's failure instead of what its function has thrown. The application may have
+     * wrapped a conflict in an exception of its own, and still wants the retry. A nested function's failure adds nothing.
+     */
+    public synchronized boolean failureOverrides(Throwable thrown) {
+        return failure != null && !failedInNestedFunction && thrown instanceof Exception;
     }
 
     public synchronized void setRollbackOnly(String message) {
