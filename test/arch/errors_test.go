@@ -137,6 +137,43 @@ const howToQuote = `Quote the start of each message in the entry with its cause 
 Quote at least four words, with … for a computed part. If another library has the same error, use its words.
 A string that only adds an instruction to another message needs no quote: assign it to a variable whose name has "advice".`
 
+var (
+	// optOut matches a remedy that takes work out of the transaction.
+	optOut = regexp.MustCompile(`(?i)concordat\.(local|lenient|ignore)\b|\blocal\(\)|as local work|"LOCAL": True|BEAN\.enabled=false|` +
+		`incoming(=|: | to )['"]?ignore|suspension=commit-alone`)
+	priceOfOptOut = regexp.MustCompile(`commits? alone|survive a rollback`)
+)
+
+// Users follow the first remedy that makes an error go away. One that gives up atomicity must come last, and say so.
+func TestOptOutsComeLast(t *testing.T) {
+	found := 0
+	for _, s := range sources(t) {
+		if !messageSource.MatchString(s.path) || s.test() {
+			continue
+		}
+
+		literals, _ := syntaxes[path.Ext(s.path)].literals(s.text) // TestEveryErrorIsQuoted reports the error
+		for _, l := range literals {
+			advice, _, _ := strings.Cut(l.text, ". This is logged once")
+			sentences := strings.Split(advice, ". ")
+			first := slices.IndexFunc(sentences, optOut.MatchString)
+			if first < 0 {
+				continue
+			}
+
+			found++
+			for _, sentence := range sentences[first:] {
+				if !priceOfOptOut.MatchString(sentence) {
+					t.Errorf("%s: put the remedy that leaves the transaction last, and say what will then commit alone: %q", s.path, l.text)
+				}
+			}
+		}
+	}
+	if found == 0 {
+		t.Error("optOut matches no message")
+	}
+}
+
 // Each usual way to make an error, in each language, fails the test until the page quotes it.
 func TestNewErrorsAreFound(t *testing.T) {
 	const quote = "the moon is full"

@@ -281,6 +281,21 @@ var javaCases = []Case{
 		x.Is(104)
 		audit.Is(115)
 	}},
+	{Name: "Spring/a Feign call on a circuit breaker's thread fails with advice, which works", Only: "*feign", Layer: AdapterRule, Thorough: true, Run: func(c *C) {
+		const advice = "spring.cloud.circuitbreaker.resilience4j.disable-thread-pool"
+		properties := map[string]string{
+			"spring.cloud.openfeign.circuitbreaker.enabled":             "true",
+			"resilience4j.timelimiter.configs.default.timeout-duration": "60s",
+		}
+		start := func() *App { return c.StartApp(c.Pools, "SPRING_APPLICATION_JSON="+string(JSON(properties))) }
+		c.PostTo(start(), "/run", nil, Transaction(Try(c.Call(c.Never("the call is sent"))))).Fails("rollback-only", advice+"=true")
+
+		properties[advice] = "true"
+		caller, x := start(), c.Row("a")
+		c.PostTo(caller, "/run", nil, Transaction(c.Call(x.Add(1)), Fail(500))).Fails("other", "failed on purpose")
+		c.PostTo(caller, "/run", nil, Transaction(c.Call(x.Add(2)))).OK()
+		x.Is(102)
+	}},
 	{Name: "Spring/Hibernate keeps the ids that a failed run has reserved", Layer: AdapterRule, Run: func(c *C) {
 		c.A.Define(c, "CREATE TABLE ticket (id bigint PRIMARY KEY)", "CREATE TABLE ticket_ids (name varchar(40) PRIMARY KEY, reserved bigint)")
 		c.Script(Try(Transaction(Op("ticket"), Fail(500))), Query("a", "SELECT count(*) FROM ticket"), Query("a", "SELECT count(*) FROM ticket_ids")).OK("other", "0", "1")
@@ -295,7 +310,7 @@ var javaCases = []Case{
 	}},
 	{Name: "Spring/an asynchronous response fails with advice", Layer: AdapterRule, Run: func(c *C) {
 		r := c.NewRun().Post("/async").Answers(500, "failed rollback-only")
-		c.Check(strings.Contains(string(r.Body), "asynchronous"), "%v", r.Message)
+		c.Check(strings.Contains(string(r.Body), "its other thread may have committed alone"), "%v", r.Message)
 		c.Post("/async", nil).OK()
 	}},
 	{Name: "Spring/an event listener waits for the decision", Layer: AdapterRule, Run: func(c *C) {

@@ -35,7 +35,7 @@ const (
 	holdsService, endMethod = "concordat.Holds", "End"
 )
 
-var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; open it with a context of concordat.Local")
+var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context of concordat.Local if its work may commit alone")
 
 // ServerOptions returns the interceptors of a service. Interceptors of later options run inside the transaction.
 //

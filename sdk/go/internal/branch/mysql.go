@@ -243,7 +243,7 @@ func mysqlFailure(number int, err error) *wire.Failure {
 	case numberXATimeout:
 		return wire.Conflict("", err)
 	case numberNotInXA:
-		return wire.RollbackOnly("a statement has tried to commit, as DDL does; run it with concordat.Local", err)
+		return wire.RollbackOnly("a statement has tried to commit, as DDL does; run it before or after the transaction", err)
 	}
 	return nil
 }

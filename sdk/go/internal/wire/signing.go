@@ -139,7 +139,7 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestMessage(method, text), signature) })
 	if signer < 0 {
 		return Run{}, Signed{}, errors.New("the header Concordat-Transaction has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, " +
-			"and no gateway or redirect may change the method. If a gateway has copied the header to a subrequest, give this route Incoming: concordat.Ignore")
+			"and no gateway or redirect may change the method. If a gateway has copied the header to a subrequest, give this route Incoming: concordat.Ignore; its writes then commit alone")
 	}
 
 	run, ok := parse(text)

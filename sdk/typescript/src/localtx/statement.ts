@@ -65,7 +65,7 @@ export class Statements {
       }
 
       if (isRefusedCommit(cause)) {
-        const message = "a statement has tried to commit, as DDL does; run it outside the transaction, or in local()";
+        const message = "a statement has tried to commit, as DDL does; run it before or after the transaction";
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;

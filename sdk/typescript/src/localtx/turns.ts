@@ -56,7 +56,7 @@ export class Turns {
   /** Returns the error for work that comes after the end of the request. */
   tooLate(): ConcordatError {
     this.wasUsedTooLate = true;
-    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns, or use local() for work that may commit alone. Work for after the commit belongs in a job queue: see docs/guides/job-queues.md`;
+    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns. Work for after the commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use local()`;
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 

@@ -102,7 +102,8 @@ export class Service {
     if (withoutHandler) return withoutHandler.then(answered);
 
     if (!route.incoming) {
-      const advice = 'name it in the option routes with incoming: "accept", or call it as local work';
+      const advice =
+        'name it in the option routes with incoming: "accept", or call it as local work if it may commit alone';
       return answered(
         refusal(`${head.effectiveMethod ?? head.method} ${head.path} takes no part in transactions; ${advice}`),
       );

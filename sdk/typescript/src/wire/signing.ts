@@ -102,7 +102,7 @@ export function verifyRequest(
       refusal:
         "the header Concordat-Transaction has no valid signature, or is repeated; send it once, let no gateway or " +
         "redirect change the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a gateway has " +
-        'copied it to a subrequest, give this route incoming: "ignore"',
+        'copied it to a subrequest, give this route incoming: "ignore"; its writes then commit alone',
     };
   }
 

@@ -41,6 +41,13 @@
         <spring-boot.version>3.5.7</spring-boot.version>
         <spring-cloud.version>4.3.0</spring-cloud.version>
       </properties>
+      <dependencies>
+        <dependency>
+          <groupId>org.springframework.cloud</groupId>
+          <artifactId>spring-cloud-starter-circuitbreaker-resilience4j</artifactId>
+          <version>3.3.0</version>
+        </dependency>
+      </dependencies>
     </profile>
     <profile>
       <id>oldest</id>
@@ -48,6 +55,13 @@
         <spring-boot.version>3.4.0</spring-boot.version>
         <spring-cloud.version>4.2.0</spring-cloud.version>
       </properties>
+      <dependencies>
+        <dependency>
+          <groupId>org.springframework.cloud</groupId>
+          <artifactId>spring-cloud-starter-circuitbreaker-resilience4j</artifactId>
+          <version>3.2.0</version>
+        </dependency>
+      </dependencies>
       <!-- The application reads its scripts with methods of Jackson 2.19. The library does not use Jackson 2. -->
       <dependencyManagement>
         <dependencies>

@@ -45,8 +45,8 @@ export function refuseEscapes(
 
     const message =
       "a statement would commit alone, because its pool is not wrapped or its connection was taken outside the run; " +
-      "wrap the pool or the ORM (for Sequelize and others, see joinPool of concordat/adapter) and take the connection inside the run, or use local(). " +
-      "For the client of a job queue, see docs/guides/job-queues.md";
+      "wrap the pool or the ORM (for Sequelize and others, see joinPool of concordat/adapter) and take the connection inside the run. " +
+      "For the client of a job queue, see docs/guides/job-queues.md. If the statement may commit alone, use local()";
     return refuse(request.failures.fail("rollback-only", message), args);
   });
 }

@@ -100,7 +100,9 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       execute: statement("execute"),
       ping: (callback: unknown) => statement("query")("SELECT 1", callback),
       addCommand() {
-        throw new Error("prepare(), changeUser() and reset() cannot run in a branch; use execute(), or local()");
+        throw new Error(
+          "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or local() if the work may commit alone",
+        );
       },
       release: () => session.release(resets),
       end,

@@ -46,7 +46,9 @@ export const pgDriver: Driver<Client> = {
       query(...args: unknown[]) {
         const [config] = args;
         if (isCursor(config)) {
-          throw new Error("a cursor or stream would block the connection of the branch; read in pages, or in local()");
+          throw new Error(
+            "a cursor or stream would block the connection of the branch; read in pages, or in local(), where statements commit alone and do not see the writes of the transaction",
+          );
         }
 
         const text = textOf(config);

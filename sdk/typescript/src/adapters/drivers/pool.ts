@@ -102,7 +102,7 @@ export function join<Connection extends EventEmitter>(
       if (store === "local" || !strict) return undefined;
 
       const message =
-        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use local()";
+        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use local() if it may commit alone";
       return Promise.reject(new ConcordatError("no-transaction", message));
     },
 

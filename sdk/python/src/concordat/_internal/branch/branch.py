@@ -361,7 +361,7 @@ class Branch(ABC):
         elif (
             code == IMPLICIT_COMMIT
         ):  # without a transaction it would have succeeded, so no application expects this error
-            advice = "run DDL, TRUNCATE and procedures that commit outside the transaction, or in concordat.local()"
+            advice = "run DDL, TRUNCATE or such a procedure before or after the transaction"
             self.state.forbid(f"a statement has tried to commit, as DDL does: {advice} ({error})", error)
 
     def defer(self, *statements: str) -> None:

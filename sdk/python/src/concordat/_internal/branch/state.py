@@ -83,9 +83,9 @@ class RunState:
         """Raise an error unless the request may do more work."""
         if self.ended:
             raise NoTransactionError(
-                "the request has ended, or has begun to stream its response: do this work earlier, or with a new "
-                "session in concordat.local() if it may commit alone. Work for after the commit belongs in a job "
-                "queue: see docs/guides/job-queues.md",
+                "the request has ended, or has begun to stream its response: do this work earlier. Work for after the "
+                "commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use a new "
+                "session in concordat.local()",
                 self.id,
             )
         self.check_failure()

@@ -61,7 +61,10 @@ class Transaction:
 
     async def submit(self, payloads: Mapping[str, object]) -> Result[None]:
         if request := current():
-            raise Error("Submit inside a run would commit alone: use add_payload, or concordat.local()", request.id)
+            raise Error(
+                "Submit inside a run would commit alone: use add_payload, or concordat.local() if it may commit alone",
+                request.id,
+            )
         branches = [payload_branch(participant, payload) for participant, payload in payloads.items()]
         return await self._retry(functools.partial(self._committer.submit_payloads, branches))
 

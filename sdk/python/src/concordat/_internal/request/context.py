@@ -27,7 +27,7 @@ def check_strict() -> None:
     if context.get() is None:
         raise NoTransactionError(
             "this database is strict, and the work is outside a transaction: give a thread its context with "
-            "contextvars.copy_context().run, or mark the work with concordat.local()"
+            "contextvars.copy_context().run, or mark the work with concordat.local() if it may commit alone"
         )
 
 

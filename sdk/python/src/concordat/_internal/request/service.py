@@ -204,7 +204,7 @@ class Service:
         if not route.incoming and not header.end:  # the hold's route may accept only POST
             raise ValueError(
                 f"{method} {normalize(path)} takes no part in transactions: name it in the option routes with "
-                "incoming='accept', or call it as local work"
+                "incoming='accept', or call it as local work if it may commit alone"
             )
 
         timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout)

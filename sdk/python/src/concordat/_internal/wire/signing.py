@@ -118,7 +118,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
         raise ValueError(
             f"the header {TRANSACTION_HEADER} has no valid signature: send it once and unchanged, let no gateway or "
             f"redirect change the method, and {advice}. If a gateway has copied it to a subrequest, "
-            "give this route the option incoming='ignore'"
+            "give this route the option incoming='ignore'; its writes then commit alone"
         )
 
     header = _parse(signed)

@@ -76,13 +76,14 @@ def check_databases() -> None:
             raise ImproperlyConfigured(f"database {alias!r}: {error}") from None
 
         if database.dialect is UNSUPPORTED and not testmode.active:
-            raise ImproperlyConfigured(f"{_refusal(alias)}. In a test, call concordat.testing.start() in the settings")
+            raise ImproperlyConfigured(_refusal(alias))
 
 
 def _refusal(alias: str) -> str:
     return (
-        f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those, or keep "
-        'it out with "CONCORDAT": {"LOCAL": True} in DATABASES'
+        f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those. In a "
+        "test, call concordat.testing.start() in the settings. If all its writes may commit alone, keep it out with "
+        '"CONCORDAT": {"LOCAL": True} in DATABASES'
     )
 
 
@@ -377,7 +378,8 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     elif not hasattr(details["cursor"], "concordat_joined"):
         raise request.state.forbid(
             f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit apart from it: "
-            "open a cursor inside the transaction, or both open and use it in concordat.local()"
+            "open a cursor inside the transaction, or both open and use it in concordat.local() if its work may "
+            "commit alone"
         )
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
         raise request.state.forbid(
@@ -460,8 +462,9 @@ class _Alias(Database):
         assert isinstance(other, _Alias)
         return (
             f"the aliases {other._alias!r} and {self._alias!r} name one database, where they cannot share a "
-            'transaction. If one is a replica that only reads, give it "CONCORDAT": {"LOCAL": True} in DATABASES; it '
-            "then does not see the writes of the transaction. Otherwise use only one alias in a transaction"
+            "transaction. Use only one alias in a transaction. If one is a replica that only reads, give it "
+            '"CONCORDAT": {"LOCAL": True} in DATABASES; it then does not see the writes of the transaction, and '
+            "its own would commit alone"
         )
 
     def pool_size(self) -> int | None:

@@ -77,7 +77,7 @@ def wrap(
     if wrapped_database(sync):
         raise ValueError("the engine or its pool is wrapped already")
     if sync.driver not in _DRIVERS and not testmode.active:
-        raise ValueError(f"{_refusal(sync)}. In a test, turn on concordat.testing before the engine is wrapped")
+        raise ValueError(_refusal(sync))
     _check_private_parts(sync)
     has_wrapped.set()
 
@@ -99,7 +99,8 @@ def wrapped_database(engine: Engine) -> _Engine | None:
 def _refusal(engine: Engine) -> str:
     return (
         f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
-        f"{', '.join(_DRIVERS)}; or do not wrap this engine, and use it in concordat.local()"
+        f"{', '.join(_DRIVERS)}. In a test, turn on concordat.testing before the engine is wrapped. If all its writes "
+        "may commit alone, do not wrap this engine, and use it in concordat.local()"
     )
 
 
@@ -125,9 +126,9 @@ class _Engine(Database):
 
     def explain_twin(self, other: Database) -> str:
         return (
-            f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. If "
-            "one is for a replica that only reads, use it in concordat.local(); it then does not see the writes of the "
-            "transaction. Otherwise use only one engine in a transaction"
+            f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. Use "
+            "only one engine in a transaction. If one is for a replica that only reads, use it in concordat.local(); "
+            "it then does not see the writes of the transaction, and its own would commit alone"
         )
 
     @property
@@ -402,7 +403,10 @@ class PooledConnection(Connection):
         self.close()
 
     def detach(self) -> None:
-        raise Error("a connection that takes part in a run cannot be detached: use concordat.local()")
+        raise Error(
+            "a connection that takes part in a run cannot be detached: if its work may commit alone, open it in "
+            "concordat.local()"
+        )
 
 
 def _intercept(original: Callable[..., None], in_run: Callable[..., None]) -> Callable[..., None]:

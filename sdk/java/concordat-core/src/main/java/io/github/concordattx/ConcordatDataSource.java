@@ -52,9 +52,9 @@ public final class ConcordatDataSource implements DataSource {
 
         KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
             throw new IllegalArgumentException("the URL of this pool starts with " + driver + ", but only PostgreSQL,"
-                    + " MariaDB and MySQL can take part in transactions. To let its statements commit alone, do not wrap"
-                    + " it; in Spring, set concordat.data-sources.BEAN.enabled=false. A test can use @ConcordatTestMode in"
-                    + " Spring, and otherwise ConcordatDataSource.ofAnyDatabase");
+                    + " MariaDB and MySQL can take part in transactions. A test can use @ConcordatTestMode in Spring,"
+                    + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements of this pool may commit alone,"
+                    + " do not wrap it; in Spring, set concordat.data-sources.BEAN.enabled=false");
         });
         return pool;
     }
@@ -96,7 +96,7 @@ public final class ConcordatDataSource implements DataSource {
     public Connection getConnection(String username, String password) throws SQLException {
         if (!Context.isLocal() && (strict || Context.current() != null)) {
             throw new SQLFeatureNotSupportedException("a connection with its own credentials would commit alone;"
-                    + " give that user a pool, or use Concordat.local");
+                    + " give that user a pool, or use Concordat.local if its work may commit alone");
         }
         return pool.dataSource.getConnection(username, password);
     }

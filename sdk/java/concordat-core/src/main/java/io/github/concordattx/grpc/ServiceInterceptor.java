@@ -187,8 +187,9 @@ final class ServiceInterceptor implements ServerInterceptor {
             handler.onHalfClose();
 
             if (!buffered.isClosed() && !BufferedCall.isCancelledNow()) {
-                String problem = "an asynchronous response cannot take part in a transaction. Respond before the method"
-                        + " returns, or call it outside the transaction";
+                String problem = "an asynchronous response cannot take part in a transaction, and work on its other"
+                        + " thread may have committed alone. Do the work on the method's thread, and respond"
+                        + " before the method returns";
                 Concordat.setRollbackOnly(problem);
                 buffered.close(Status.INTERNAL.withDescription(problem), new Metadata());
             }

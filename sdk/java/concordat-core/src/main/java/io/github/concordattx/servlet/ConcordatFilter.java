@@ -222,8 +222,9 @@ public final class ConcordatFilter implements Filter {
         /** An asynchronous response would leave the filter before its work is done. */
         @Override
         public AsyncContext startAsync() {
-            throw failRun("an asynchronous or streaming response cannot take part in a transaction. Return the"
-                    + " result from the handler itself, or call this route outside the transaction");
+            throw failRun(
+                    "an asynchronous or streaming response cannot take part in a transaction, and work on its"
+                            + " other thread may have committed alone. Do the work on the handler's thread, and return the result");
         }
 
         @Override

@@ -2,6 +2,7 @@ package io.github.concordattx.spring;
 
 import feign.Capability;
 import feign.Client;
+import feign.InvocationHandlerFactory;
 import feign.Request;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Transport;
@@ -38,6 +39,12 @@ public final class ConcordatFeignCapability implements Capability {
                 return watch(response, call, method);
             }
         };
+    }
+
+    /** Refuses the calls of a run that a circuit breaker moves to another thread, before they are sent. */
+    @Override
+    public InvocationHandlerFactory enrich(InvocationHandlerFactory factory) {
+        return (target, methods) -> new FeignThreadCheck(factory, target, methods);
     }
 
     private static feign.Response watch(feign.Response response, OutgoingCall call, String method) throws IOException {

@@ -84,7 +84,8 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
                 Proxy.isProxyClass(bean.getClass()),
                 () -> PROPERTY + " names the bean " + name
                         + ", which is no RestTemplate, RestClient, WebClient, builder"
-                        + " of those, Feign client or HTTP interface. Wrap its calls in Concordat.local instead");
+                        + " of those, Feign client or HTTP interface. If its calls may commit alone, wrap them in"
+                        + " Concordat.local instead");
 
         ProxyFactory factory = new ProxyFactory(bean);
         factory.addAdvice((MethodInterceptor) call -> {

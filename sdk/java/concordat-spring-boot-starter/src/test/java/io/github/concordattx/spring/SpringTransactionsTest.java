@@ -7,6 +7,7 @@ import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.TestMode;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import io.github.concordattx.spring.internal.transactions.LocalTransactions;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
@@ -16,6 +17,7 @@ import jakarta.persistence.PersistenceContext;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -90,6 +92,10 @@ class SpringTransactionsTest {
 
     @ConcordatTransaction(timeout = "${shop.timeout:60s}", maxRetries = 1, noRollbackFor = IOException.class)
     static class Shop {
+        public CompletableFuture<String> unfinished() {
+            return new CompletableFuture<>();
+        }
+
         public void run(Action<Exception> work) throws Exception {
             work.run();
         }
@@ -201,6 +207,15 @@ class SpringTransactionsTest {
     }
 
     @Test
+    void anUnfinishedFutureFailsWithAdviceThatWorks() {
+        assertThatThrownBy(shop::unfinished).hasMessageContainingAll("may have committed alone", "Concordat.propagate");
+
+        decline(() -> CompletableFuture.runAsync(Concordat.propagate(() -> H2.insert(source, "declined")))
+                .join());
+        assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
     void onlyAListedExceptionCommits() {
         decline(() -> annotated.save("declined"));
         assertThatThrownBy(() -> shop.run(() -> {
@@ -216,7 +231,7 @@ class SpringTransactionsTest {
         for (Runnable method : List.<Runnable>of(annotated::requiresNew, annotated::notSupported)) {
             assertThatThrownBy(() -> shop.run(method::run))
                     .isInstanceOf(ConcordatException.RollbackOnly.class)
-                    .hasMessageContaining("concordat.allow-suspension=true");
+                    .hasMessageContaining("concordat.suspension=join");
         }
 
         shop.run(() -> annotated.required(() -> {
@@ -240,7 +255,7 @@ class SpringTransactionsTest {
     @Test
     void aRollbackCountsEvenIfItsTransactionTookNoConnection() {
         JdbcTransactionManager lazy = new JdbcTransactionManager(new LazyConnectionDataSourceProxy(source));
-        lazy.addListener(new LocalTransactions(List.of(), task -> task));
+        lazy.addListener(new LocalTransactions(SuspensionMode.REFUSE, List.of(), task -> task));
         assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(lazy).executeWithoutResult(status -> {
                     Concordat.addPayload("kv", "{}");
                     status.setRollbackOnly();
@@ -289,7 +304,8 @@ class SpringTransactionsTest {
                 .hasMessageContaining("cleanup-synchronizations");
 
         JdbcTransactionManager listed = new JdbcTransactionManager(source);
-        listed.addListener(new LocalTransactions(List.of(hook.getClass().getName()), task -> task));
+        listed.addListener(new LocalTransactions(
+                SuspensionMode.REFUSE, List.of(hook.getClass().getName()), task -> task));
         shop.run(() -> new TransactionTemplate(listed).executeWithoutResult(status -> register.run()));
         assertThat(heard)
                 .containsExactly(

@@ -250,7 +250,8 @@ public final class Branch {
     private void attach(Connection connection, boolean inTransaction) throws SQLException {
         if (Pool.isWrapped(connection)) {
             throw run.refuse("this pool takes its connections from a wrapped data source; wrap only the pool."
-                    + " In Spring, set concordat.data-sources.BEAN.enabled=false for the inner one");
+                    + " In Spring, set concordat.data-sources.BEAN.enabled=false for the inner one;"
+                    + " statements that use it directly then commit alone");
         }
         initialAutoCommit = connection.getAutoCommit();
         dialect = Dialect.of(connection, pool, run, inTransaction);

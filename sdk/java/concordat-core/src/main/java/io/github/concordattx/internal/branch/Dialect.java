@@ -83,9 +83,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             case POSTGRES -> new Postgres(connection, pool, state);
             case MYSQL -> new Mysql(connection, pool, state);
             case OTHER ->
-                throw state.refuse(
-                        name + " cannot take part in a Concordat transaction. Wrap the work in"
-                                + " Concordat.local to commit it alone. A test can use TestMode, or @ConcordatTestMode in Spring");
+                throw state.refuse(name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
+                        + " @ConcordatTestMode in Spring. If this work may commit alone, wrap it in Concordat.local");
         };
     }
 
@@ -307,7 +306,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                     // The database has refused a COMMIT, or a statement that implies one.
                     case "YC003", "1399" ->
                         Failure.rollbackOnly(
-                                "a statement has tried to commit, as DDL does; run DDL in Concordat.local: "
+                                "a statement has tried to commit, as DDL does; run it before or after the transaction: "
                                         + e.getMessage(),
                                 error);
                     default -> null;
@@ -355,7 +354,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         } else if (sqlState.equals("0A000") && message.contains("NOTIFY")) {
             message += ". A trigger or function has sent it; " + ADVICE_FOR_NOTIFY;
         } else if (sqlState.equals("0A000")) {
-            message += ". Use an ordinary table or cursor, or do that work in Concordat.local."
+            message += ". Use an ordinary table or cursor."
                     + " Release a session lock that is still held before the request ends";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));

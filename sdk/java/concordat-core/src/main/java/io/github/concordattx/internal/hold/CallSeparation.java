@@ -78,10 +78,11 @@ final class CallSeparation implements CallBoundary {
         }
         if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
             throw branch.run.refuse(
-                    Holder.cannotHold("its pool has a hook that may prepare the session for each request, and that"
-                            + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
-                            + " DelegatingDataSource. If it treats all requests alike, call withPlainPool(true), or in Spring set"
-                            + " concordat.data-sources.BEAN.plain-pool=true"));
+                    Holder.cannotHold(
+                            "its pool has a hook that may prepare the session for each request, and that"
+                                    + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
+                                    + " DelegatingDataSource. If it treats all requests alike, call withPlainPool(true), or in Spring set"
+                                    + " concordat.data-sources.BEAN.plain-pool=true; later calls then keep the first one's session"));
         }
     }
 

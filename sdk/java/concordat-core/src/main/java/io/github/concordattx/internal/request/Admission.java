@@ -84,7 +84,7 @@ public final class Admission {
             throw refuse(method + " " + path
                     + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
                     + " (without Spring, in the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc),"
-                    + " or call it as local work");
+                    + " or call it as local work if it may commit alone");
         }
 
         Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);

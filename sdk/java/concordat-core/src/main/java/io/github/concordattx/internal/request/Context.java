@@ -43,10 +43,10 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         if (!context.joined) {
             throw new ConcordatException.NoTransaction(
                     context.request.run.id,
-                    "this task runs on another thread, where its work would commit alone. Make it a job, as"
+                    "this task runs on another thread, where its work would commit alone. To take part, submit"
+                            + " Concordat.propagate(task) and wait for it. Otherwise make it a job, as"
                             + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
-                            + " if it may commit alone, wrap its work in Concordat.local."
-                            + " To take part, submit Concordat.propagate(task) and wait for it");
+                            + " if it may commit alone, wrap its work in Concordat.local");
         }
         return context.request;
     }

@@ -219,10 +219,10 @@ public final class Incoming {
         return request.branches.all().stream()
                 .filter(Branch::isUsable)
                 .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
-                .orElseThrow(
-                        () -> request.run.refuse(
-                                "a service learns the outcome from its database, and this request used none. Move the"
-                                        + " callback or the cache update to the caller, or run it at once with Concordat.local"));
+                .orElseThrow(() -> request.run.refuse(
+                        "a service learns the outcome from its database, and this request used none. Move the"
+                                + " callback or the cache update to the caller, or run it at once with Concordat.local"
+                                + " if it may survive a rollback"));
     }
 
     /** The response may begin early, because the handler flushes it. */

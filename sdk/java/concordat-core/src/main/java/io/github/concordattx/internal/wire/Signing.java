@@ -61,7 +61,7 @@ public final class Signing {
                         + Keys.VARIABLE
                         + " must be one of this service's keys, and "
                         + "no gateway or redirect may change the method. If a gateway has copied the header to a subrequest,"
-                        + " set this route's incoming to ignore");
+                        + " set this route's incoming to ignore; its writes then commit alone");
     }
 
     /** It has the method, so that the header of a POST is useless in a gateway's GET subrequest. */

@@ -108,8 +108,8 @@ final class TransactionalCache implements Cache {
     @Override
     public ValueWrapper putIfAbsent(Object key, Object value) {
         if (!mayFill()) {
-            String message =
-                    "putIfAbsent would publish a value before the commit; if it is a lock, wrap it in Concordat.local";
+            String message = "putIfAbsent would publish a value before the commit; if it may survive a rollback, as a"
+                    + " lock may, wrap it in Concordat.local";
             Concordat.setRollbackOnly(message);
             throw new IllegalStateException(message);
         }

@@ -6,6 +6,7 @@ import io.github.concordattx.spring.internal.caches.MyBatisCaches;
 import io.github.concordattx.spring.internal.support.BeanProxies;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import io.github.concordattx.spring.internal.support.FinalBeans;
 import io.github.concordattx.spring.internal.support.Routers;
 import io.github.concordattx.spring.internal.support.TestModeConfiguration;
@@ -95,12 +96,13 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             return source;
         }
 
-        // A router gets targets while it serves requests. To refuse one then would also stop those without a
-        // transaction.
-        UnaryOperator<DataSource> wrapTarget = target -> wrap(target, options, checksDriver && !started);
-        DataSource delegate = ClassPath.SPRING_JDBC ? Delegates.wrapTargets(source, wrapTarget) : null;
+        // A router may have a pool that no transaction uses, and no property can exclude only that one. A pool that
+        // cannot take part is refused at its first use in a run instead.
+        UnaryOperator<DataSource> wrapRouted = target -> wrap(target, options, false);
+        UnaryOperator<DataSource> wrapDecorated = target -> wrap(target, options, checksDriver && !started);
+        DataSource delegate = ClassPath.SPRING_JDBC ? Delegates.wrapTargets(source, wrapDecorated, wrapRouted) : null;
         if (delegate == null && DYNAMIC_DATASOURCE) {
-            delegate = DynamicDataSources.wrapTargets(source, wrapTarget);
+            delegate = DynamicDataSources.wrapTargets(source, wrapRouted);
         }
         if (delegate != null) {
             return delegate;
@@ -112,8 +114,9 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
                 .withParticipant(options.participant())
                 .withPlainPool(options.plainPool());
         DataSource wrapper = lenient.withStrict(options.strict());
+        boolean refusesSuspension = ClassPath.SPRING_JDBC && properties.suspension() != SuspensionMode.JOIN;
         return redirect(source, () -> {
-            if (ClassPath.SPRING_JDBC && LocalTransactions.isSuspendedInRun()) {
+            if (refusesSuspension && LocalTransactions.isSuspendedInRun()) {
                 throw Suspension.refuseTemplate("NOT_SUPPORTED");
             }
             return started ? wrapper : lenient;
@@ -138,9 +141,10 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
     /** Spring's data sources that have no connections of their own. */
     private static final class Delegates {
         /** Returns null for any other data source. */
-        static DataSource wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
+        static DataSource wrapTargets(
+                DataSource source, UnaryOperator<DataSource> wrapDecorated, UnaryOperator<DataSource> wrapRouted) {
             if (source instanceof DelegatingDataSource decorator && decorator.getTargetDataSource() != null) {
-                decorator.setTargetDataSource(wrap.apply(decorator.getTargetDataSource()));
+                decorator.setTargetDataSource(wrapDecorated.apply(decorator.getTargetDataSource()));
                 return source;
             }
 
@@ -155,7 +159,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
 
             // Tenants come and go, so a target is wrapped when it is chosen. The router's own map stays as it is.
             Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
-            return redirect(source, () -> wrapped.computeIfAbsent(Routers.target(source), wrap));
+            return redirect(source, () -> wrapped.computeIfAbsent(Routers.target(source), wrapRouted));
         }
     }
 }

@@ -23,8 +23,8 @@ import org.springframework.util.Assert;
  * @param token Bearer token, instead of a certificate.
  * @param ca PEM file with the CAs to trust. By default, those of the credentials, or else those of the JVM.
  * @param signingKeys Secret keys that callers and services share, each of at least 32 characters. The first signs.
- * @param allowSuspension Whether a method with REQUIRES_NEW or NOT_SUPPORTED leaves the transaction and commits alone, as
- *     with JTA. If not, it fails the transaction unless it is read-only.
+ * @param suspension What work with REQUIRES_NEW or NOT_SUPPORTED does in a transaction: refuse, join or commit-alone.
+ *     Read-only work always takes part.
  * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
  *     so may run at the end of the local transaction.
  * @param excludedClients Names of the beans of HTTP clients, and of Dubbo interfaces, whose calls take no part, such as
@@ -41,12 +41,22 @@ public record ConcordatProperties(
         String token,
         String ca,
         @DefaultValue List<String> signingKeys,
-        boolean allowSuspension,
+        @DefaultValue("refuse") SuspensionMode suspension,
         @DefaultValue List<String> cleanupSynchronizations,
         @DefaultValue List<String> excludedClients,
         @DefaultValue Service service,
         @DefaultValue List<RouteOverride> routes,
         @DefaultValue Map<String, Pool> dataSources) {
+
+    /** The values of {@code concordat.suspension}. */
+    public enum SuspensionMode {
+        /** The work fails the transaction. */
+        REFUSE,
+        /** The work commits or rolls back with the transaction, as with Seata. */
+        JOIN,
+        /** An annotated method leaves the transaction and commits alone, as with JTA. */
+        COMMIT_ALONE
+    }
 
     /**
      * The options of this service and all its routes.
@@ -113,7 +123,8 @@ public record ConcordatProperties(
     /**
      * One data source.
      *
-     * @param enabled Whether it takes part in transactions. If not, its statements always commit alone.
+     * @param enabled Whether it takes part in transactions. If not, its statements always commit alone. For a
+     *     router, that applies to all its pools that are not beans.
      * @param participant Name of the participant, if the database has several.
      * @param strict Whether to refuse statements that may have lost their transaction, once the application has started.
      * @param plainPool Whether all its connections are alike, although the library does not know its class as a pool.

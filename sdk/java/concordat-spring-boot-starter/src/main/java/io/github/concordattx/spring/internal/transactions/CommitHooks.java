@@ -58,7 +58,8 @@ final class CommitHooks implements TransactionSynchronization {
         if (!mustWait(s) && !cleansUp && overrides(s, "afterCompletion", int.class)) {
             String message = name
                     + ".afterCompletion would be told of a commit that has not happened yet. To wait for the global outcome,"
-                    + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations";
+                    + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations;"
+                    + " it then runs at the local commit, even if the transaction rolls back later";
             Concordat.setRollbackOnly(message);
             throw new IllegalStateException(message); // After a TransactionException, Spring would not roll back.
         }

@@ -2,6 +2,7 @@ package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.LocalScope;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import java.util.Collection;
 import java.util.IdentityHashMap;
 import java.util.List;
@@ -22,10 +23,12 @@ public final class LocalTransactions implements TransactionExecutionListener {
     /** Lasts from beforeBegin to afterBegin, between which a broker's own transaction manager binds its session. */
     private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
+    private final SuspensionMode suspension;
     private final List<String> cleanupClasses;
     private final TaskDecorator decorator;
 
-    public LocalTransactions(List<String> cleanupClasses, TaskDecorator decorator) {
+    public LocalTransactions(SuspensionMode suspension, List<String> cleanupClasses, TaskDecorator decorator) {
+        this.suspension = suspension;
         this.cleanupClasses = cleanupClasses;
         this.decorator = decorator;
     }
@@ -49,7 +52,10 @@ public final class LocalTransactions implements TransactionExecutionListener {
     /** A second transaction of this manager means that the first is suspended. */
     @Override
     public void beforeBegin(TransactionExecution transaction) {
-        boolean mayWriteAlone = Concordat.isActive() && !transaction.isNested() && !transaction.isReadOnly();
+        boolean mayWriteAlone = suspension != SuspensionMode.JOIN
+                && Concordat.isActive()
+                && !transaction.isNested()
+                && !transaction.isReadOnly();
         if (mayWriteAlone && unfinished().stream().anyMatch(open -> equals(open.manager))) {
             throw Suspension.refuseTemplate("REQUIRES_NEW");
         }

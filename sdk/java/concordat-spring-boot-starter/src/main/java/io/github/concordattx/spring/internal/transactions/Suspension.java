@@ -1,6 +1,7 @@
 package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import java.lang.reflect.Method;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.Advisor;
@@ -24,15 +25,13 @@ public final class Suspension extends StaticMethodMatcherPointcut {
     }
 
     /** A transaction manager tells its listeners no propagation, so they see only suspensions of a local transaction. */
-    static Advisor advisor(boolean allowed) {
+    static Advisor advisor(SuspensionMode mode) {
         MethodInterceptor advice = call -> {
-            if (!Concordat.isActive()) {
+            if (!Concordat.isActive() || mode == SuspensionMode.JOIN) {
                 return call.proceed();
             }
-            if (!allowed) {
-                throw refuse(
-                        call.getMethod().getName() + ", which has REQUIRES_NEW or NOT_SUPPORTED,",
-                        "set concordat.allow-suspension=true");
+            if (mode == SuspensionMode.REFUSE) {
+                throw refuse(call.getMethod().getName() + ", which has REQUIRES_NEW or NOT_SUPPORTED,");
             }
             return Concordat.callLocal(call::proceed);
         };
@@ -51,14 +50,16 @@ public final class Suspension extends StaticMethodMatcherPointcut {
                 || attribute.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED;
     }
 
-    /** The property cannot cover a TransactionTemplate, because no advice surrounds it. */
+    /** COMMIT_ALONE cannot cover a TransactionTemplate, because no advice surrounds it. */
     public static RuntimeException refuseTemplate(String propagation) {
-        return refuse("Work with " + propagation, "wrap it in Concordat.local");
+        return refuse("Work with " + propagation);
     }
 
-    private static RuntimeException refuse(String what, String remedy) {
-        String message = what + " would commit even if the Concordat transaction rolls back. If that is intended, "
-                + remedy + ". To take part, use REQUIRED, or declare it readOnly";
+    private static RuntimeException refuse(String what) {
+        String message = what + " would commit even if the Concordat transaction rolls back. If it only reads,"
+                + " declare it readOnly. To let all such work take part, set concordat.suspension=join. REQUIRED takes"
+                + " part too, but keeps the outer transaction's database, whatever @DS or another router chooses."
+                + " If the work must commit alone, wrap its call in Concordat.local";
         Concordat.setRollbackOnly(message);
         return new IllegalTransactionStateException(message);
     }

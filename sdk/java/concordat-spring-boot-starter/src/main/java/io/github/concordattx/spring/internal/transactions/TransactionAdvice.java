@@ -121,8 +121,10 @@ public final class TransactionAdvice implements MethodInterceptor {
                 : value != null && ReactiveAdapterRegistry.getSharedInstance().getAdapter(value.getClass()) != null;
         if (unfinished) {
             throw new IllegalStateException(
-                    "A @ConcordatTransaction method must finish its work before it returns; wait for the "
-                            + value.getClass().getSimpleName());
+                    "A @ConcordatTransaction method must finish its work before it returns, and the work of its "
+                            + value.getClass().getSimpleName()
+                            + " may have committed alone. Do the work on the method's thread,"
+                            + " or submit Concordat.propagate(task) and wait for it");
         }
         if (value instanceof Future<?> future) {
             future.get(); // A failed future is the method's way to throw.

@@ -31,7 +31,7 @@ public final class TransactionConfiguration {
             Environment environment, ObjectProvider<TaskDecorator> decorators) {
         TaskDecorator all =
                 task -> new CompositeTaskDecorator(decorators.orderedStream().toList()).decorate(task);
-        List<String> cleanupClasses = ConcordatProperties.bind(environment).cleanupSynchronizations();
+        ConcordatProperties properties = ConcordatProperties.bind(environment);
         return new BeanPostProcessor() {
             @Override
             public Object postProcessBeforeInitialization(Object bean, String name) {
@@ -39,7 +39,8 @@ public final class TransactionConfiguration {
                         && bean instanceof ConfigurableTransactionManager manager) {
                     List<TransactionExecutionListener> listeners =
                             new ArrayList<>(manager.getTransactionExecutionListeners());
-                    listeners.add(new LocalTransactions(cleanupClasses, all));
+                    listeners.add(
+                            new LocalTransactions(properties.suspension(), properties.cleanupSynchronizations(), all));
                     manager.setTransactionExecutionListeners(listeners);
                 }
                 return bean;
@@ -55,6 +56,6 @@ public final class TransactionConfiguration {
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
     static Advisor concordatSuspensionAdvisor(Environment environment) {
-        return Suspension.advisor(ConcordatProperties.bind(environment).allowSuspension());
+        return Suspension.advisor(ConcordatProperties.bind(environment).suspension());
     }
 }

@@ -6,12 +6,17 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import com.baomidou.dynamic.datasource.DynamicRoutingDataSource;
 import com.baomidou.dynamic.datasource.ds.ItemDataSource;
 import com.baomidou.dynamic.datasource.toolkit.DynamicDataSourceContextHolder;
+import io.github.concordattx.Callers;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatDataSource;
+import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Route;
 import io.github.concordattx.TestMode;
 import io.github.concordattx.Transaction;
 import io.github.concordattx.spring.ConcordatAutoConfiguration;
 import io.github.concordattx.spring.H2;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import io.github.concordattx.spring.internal.transactions.LocalTransactions;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -22,11 +27,16 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
 import org.springframework.jdbc.datasource.AbstractDataSource;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.annotation.EnableTransactionManagement;
+import org.springframework.transaction.annotation.Propagation;
+import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
@@ -165,7 +175,7 @@ class RoutingTest {
             router.targets.put("b", b);
             router.afterPropertiesSet();
             JdbcTransactionManager manager = new JdbcTransactionManager(router);
-            manager.addListener(new LocalTransactions(List.of(), task -> task));
+            manager.addListener(new LocalTransactions(SuspensionMode.REFUSE, List.of(), task -> task));
             TransactionSynchronization hook = new TransactionSynchronization() {
                 @Override
                 public void afterCommit() {
@@ -182,6 +192,110 @@ class RoutingTest {
             });
         });
         assertThat(H2.rows(b)).containsExactly("hook");
+    }
+
+    @Test
+    void aRoutersPoolThatCannotTakePartIsRefusedOnlyInATransaction() {
+        DynamicRoutingDataSource dynamic = new DynamicRoutingDataSource(List.of(() -> Map.of("master", b)));
+        for (DataSource bean : List.of(dynamic, new Router())) {
+            new ApplicationContextRunner()
+                    .withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class))
+                    .withBean(DataSource.class, () -> bean)
+                    .withBean(Migration.class)
+                    .run(context -> {
+                        DataSource router = context.getBean(DataSource.class);
+                        List<String> header = List.of(Callers.header());
+                        IncomingRequest request = Callers.SERVICE.join(
+                                Route.ACCEPT,
+                                "GET",
+                                "/",
+                                name -> name.equals(OutgoingCall.TRANSACTION) ? header : List.of());
+
+                        request.run(() -> {
+                            Concordat.local(() -> H2.insert(router, "local"));
+                            assertThatThrownBy(() -> H2.insert(router, "inside"))
+                                    .hasStackTraceContaining("H2 cannot take part");
+                        });
+                        assertThat(request.finish(200).receipts()).startsWith("failed rollback-only");
+                        assertThat(H2.rows(router)).containsExactly("local", "migration");
+                    });
+        }
+    }
+
+    static class Migration {
+        Migration(DataSource source) {
+            H2.insert(source, "migration");
+        }
+    }
+
+    @EnableTransactionManagement
+    static class Propagations {
+        @Bean
+        static JdbcTransactionManager manager(DataSource source) {
+            return new JdbcTransactionManager(source);
+        }
+
+        @Transactional
+        public void required(Runnable work) {
+            work.run();
+        }
+
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        public void requiresNew(Runnable work) {
+            work.run();
+        }
+
+        @Transactional(propagation = Propagation.NOT_SUPPORTED)
+        public void notSupported(Runnable work) {
+            work.run();
+        }
+    }
+
+    /** Suspends a transaction in the first database to reach the second, as applications do with {@code @DS}. */
+    private void insertInBoth(ApplicationContext context, String value) {
+        Propagations methods = context.getBean(Propagations.class);
+        DataSource router = context.getBean(DataSource.class);
+
+        tenant = "a";
+        methods.required(() -> {
+            H2.insert(router, value);
+            tenant = "b";
+            methods.requiresNew(() -> H2.insert(router, value + " 1"));
+            methods.notSupported(() -> H2.insert(router, value + " 2"));
+        });
+    }
+
+    @Test
+    void aSuspensionReachesAnotherDatabaseAndTakesPartAsItsErrorAdvises() {
+        String advice = "concordat.suspension=join";
+        Router router = new Router();
+        router.targets.put("b", b);
+        ApplicationContextRunner application =
+                runner.withBean(Router.class, () -> router).withUserConfiguration(Propagations.class);
+
+        application.run(context -> assertThatThrownBy(() -> transaction.run(() -> insertInBoth(context, "refused")))
+                .hasMessageContaining(advice));
+        application.withPropertyValues(advice).run(context -> {
+            transaction.run(() -> insertInBoth(context, "committed"));
+            assertThatThrownBy(() -> transaction.run(() -> {
+                        insertInBoth(context, "rolled back");
+                        Concordat.setRollbackOnly("declined");
+                    }))
+                    .hasMessageContaining("declined");
+        });
+
+        assertThat(H2.rows(a)).containsExactly("committed");
+        assertThat(H2.rows(b)).containsExactly("committed 1", "committed 2");
+    }
+
+    @Test
+    void aSuspensionThatJoinsCannotOverlapAWriterOfItsDatabase() {
+        runner.withBean(DataSource.class, () -> a)
+                .withUserConfiguration(Propagations.class)
+                .withPropertyValues("concordat.suspension=join")
+                .run(context -> assertThatThrownBy(() -> transaction.run(() -> insertInBoth(context, "refused")))
+                        .hasMessageContaining("overlap"));
+        assertThat(H2.rows(a)).isEmpty();
     }
 
     @Test

@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.TestMode;
 import io.github.concordattx.spring.H2;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import jakarta.jms.ConnectionFactory;
 import java.lang.reflect.Array;
 import java.lang.reflect.Proxy;
@@ -49,7 +50,7 @@ class BrokerTransactionsTest {
     }
 
     private static TransactionTemplate observed(AbstractPlatformTransactionManager manager) {
-        manager.addListener(new LocalTransactions(List.of(), task -> task));
+        manager.addListener(new LocalTransactions(SuspensionMode.REFUSE, List.of(), task -> task));
         return new TransactionTemplate(manager);
     }
 

@@ -1,0 +1,69 @@
+package io.github.concordattx.spring;
+
+import feign.InvocationHandlerFactory;
+import feign.InvocationHandlerFactory.MethodHandler;
+import feign.Target;
+import io.github.concordattx.Concordat;
+import io.github.concordattx.OutgoingCall;
+import java.lang.reflect.InvocationHandler;
+import java.lang.reflect.Method;
+import java.util.LinkedHashMap;
+import java.util.Map;
+import org.springframework.util.ReflectionUtils;
+
+/**
+ * Fails a run if the circuit breaker of a Feign client moves a call to another thread, where it would commit alone.
+ *
+ * <p>Propagating the run to that thread would not be safe. When the breaker's time limit expires, the fallback runs while
+ * the call continues, and both would commit.
+ */
+final class FeignThreadCheck implements InvocationHandler {
+    private static final String REFUSAL = "a circuit breaker has moved the call to another thread, where it would"
+            + " commit alone. Set spring.cloud.circuitbreaker.resilience4j.disable-thread-pool=true, and limit"
+            + " the call's time with Feign's read timeout. If you use a bulkhead, make it a semaphore bulkhead";
+
+    private final InvocationHandlerFactory factory;
+    private final Target<?> target;
+    private final Map<Method, MethodHandler> methods;
+    private final InvocationHandler unchecked;
+
+    FeignThreadCheck(InvocationHandlerFactory factory, Target<?> target, Map<Method, MethodHandler> methods) {
+        this.factory = factory;
+        this.target = target;
+        this.methods = methods;
+        unchecked = factory.create(target, methods);
+    }
+
+    @Override
+    @SuppressWarnings("ReferenceEquality")
+    public Object invoke(Object proxy, Method method, Object[] args) throws Throwable {
+        if (ReflectionUtils.isEqualsMethod(method)) {
+            return proxy == args[0]; // Feign's handlers would not recognize this one as their own.
+        }
+        if (!methods.containsKey(method)) {
+            return unchecked.invoke(proxy, method, args);
+        }
+        if (!Concordat.isActive()) {
+            OutgoingCall.begin(); // This begins nothing, but throws in a guarded task, such as an @Async method.
+            return unchecked.invoke(proxy, method, args);
+        }
+
+        // Feign passes no context from the handler to the method, so each call of a run needs its own handler.
+        Map<Method, MethodHandler> checked = new LinkedHashMap<>(methods);
+        checked.put(method, onThisThreadOnly(methods.get(method)));
+        return factory.create(target, checked).invoke(proxy, method, args);
+    }
+
+    private static MethodHandler onThisThreadOnly(MethodHandler send) {
+        Thread owner = Thread.currentThread();
+        Runnable failRun = Concordat.propagate(() -> Concordat.setRollbackOnly(REFUSAL));
+
+        return args -> {
+            if (!Thread.currentThread().equals(owner)) {
+                failRun.run(); // A fallback would hide the exception.
+                throw new IllegalStateException(REFUSAL);
+            }
+            return send.invoke(args);
+        };
+    }
+}
