@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -85,8 +86,7 @@ func moveFromJTA(t *testing.T) {
 	})
 
 	t.Run("leftovers stop the start", func(t *testing.T) {
-		jar := buildExample(t, "from-jta/before", edit{"pom.xml", "<dependencies>", `<dependencies><dependency><groupId>io.github.concordat-tx</groupId>
-			<artifactId>concordat-spring-boot-starter</artifactId><version>0.1.0</version></dependency>`})
+		jar := buildExample(t, "from-jta/before", addStarter)
 		s.doesNotStart(t, jar, "AtomikosDataSourceBean belongs to JTA", "--concordat.data-sources.ordersPool.plain-pool=true",
 			"--concordat.data-sources.stockPool.plain-pool=true")
 		s.doesNotStart(t, jar, "the bean transactionManager belongs to JTA", "--concordat.data-sources.ordersPool.enabled=false",
@@ -155,6 +155,33 @@ func moveFromSeata(t *testing.T) {
 		s.order(t, caller, "first", "pen", http.StatusInternalServerError)
 		awaitLog(t, caller.Process, "ConcordatException$MissingReceipt")
 		s.has(t, "[] [ink 1 pen 1]")
+	})
+
+	t.Run("one flow at a time", func(t *testing.T) {
+		globalLock := edit{"src/main/java/com/example/Stock.java", "@Transactional", "@Transactional @io.seata.spring.annotation.GlobalLock"}
+		stock := s.start(t, buildExample(t, "from-seata/before", addStarter, globalLock), asStock,
+			"--concordat.routes[0].paths=/stock/*/take", "--concordat.routes[0].incoming=accept", "--concordat.service.isolation=read-committed")
+		moved := s.start(t, after, asOrders, "--stock.url="+stock.URL)
+
+		// When Seata's flow asks for the item "race", the moved flow orders a pen, and then Seata's fails.
+		gateway := httptest.NewServer(Handler(func(request *Message) *Message {
+			if strings.Contains(request.Path, "race") {
+				_, _ = Send(t.Context(), plain, moved.URL, &Message{Method: "POST", Path: "/orders?reference=moved&items=pen"})
+				return &Message{Status: http.StatusConflict}
+			}
+			response, _ := Send(t.Context(), plain, stock.URL, request)
+			return response
+		}))
+		defer gateway.Close()
+		unmoved := s.start(t, before, asOrders, "--stock.url="+gateway.URL)
+
+		s.commitsAndRollsBack(t, unmoved)
+		s.commitsAndRollsBack(t, moved)
+
+		s.reset(t)
+		s.order(t, unmoved, "first", "pen,race", http.StatusInternalServerError)
+		awaitLog(t, stock.Process, "LockWaitTimeoutException")
+		s.has(t, untouched)
 	})
 
 	t.Run("WebFlux stops the start, and the advice works", func(t *testing.T) {
@@ -243,6 +270,9 @@ func (s *shop) commitsAndRollsBack(t *testing.T, app *App) {
 
 // edit replaces the first occurrence of a text in a file of an example.
 type edit struct{ file, old, new string }
+
+var addStarter = edit{"pom.xml", "<dependencies>", `<dependencies><dependency><groupId>io.github.concordat-tx</groupId>
+	<artifactId>concordat-spring-boot-starter</artifactId><version>0.1.0</version></dependency>`}
 
 // buildExample builds a copy of a project in docs/examples, and returns its jar.
 func buildExample(t *testing.T, project string, edits ...edit) string {
