@@ -87,9 +87,9 @@ func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 	return err
 }
 
-// A scan of the markers that takes slowMarkerScan suspends those scans for markerScanBreak.
+// When both scans of the markers take slowMarkerScan, they are suspended for markerScanBreak.
 const (
-	slowMarkerScan  = 200 * time.Millisecond
+	slowMarkerScan  = 100 * time.Millisecond
 	markerScanBreak = time.Minute
 )
 
@@ -97,34 +97,38 @@ const (
 // MySQL 9, so on MySQL it prefers to scan the markers. It stops doing so while that table is locked (P17), or full of
 // deleted rows that a long snapshot keeps.
 func (m *manager) uncommittedBranches(ctx context.Context) ([]string, error) {
-	start := time.Now()
-	if resume := m.scanMarkersAt.Load(); m.server.MariaDB || resume != nil && start.Before(*resume) {
+	if resume := m.scanMarkersAt.Load(); m.server.MariaDB || resume != nil && time.Now().Before(*resume) {
 		return m.recoverApplications(ctx)
 	}
 
-	names, err := m.scanUncommittedMarkers(ctx)
-	if time.Since(start) >= slowMarkerScan {
+	names, fasterScan, err := m.scanUncommittedMarkers(ctx)
+	isLocked := errorNumber(err) == errLockTimeout
+	isBloated := fasterScan >= slowMarkerScan && !m.server.CrashesInXARecover() // overload looks the same
+	if isLocked || isBloated {
 		m.scanMarkersAt.Store(new(time.Now().Add(markerScanBreak)))
-	}
-	if errorNumber(err) == errLockTimeout {
 		return m.recoverApplications(ctx)
 	}
 	return names, err
 }
 
-func (m *manager) scanUncommittedMarkers(ctx context.Context) (names []string, err error) {
+// scanUncommittedMarkers compares two scans of the markers, and also returns the time of the faster.
+func (m *manager) scanUncommittedMarkers(ctx context.Context) (names []string, fasterScan time.Duration, _ error) {
 	c, err := m.control.Conn(ctx) // so that no restart or failover comes between the two reads
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	defer c.Close()
+
+	start := time.Now()
 	committed, err := m.readMarkers(ctx, c, "participant = ?", m.options.Name)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
+	between := time.Now()
 	written, err := m.readWrittenMarkers(ctx, c, "participant = ?", m.options.Name)
+
 	maps.DeleteFunc(written, func(name string, _ bool) bool { return committed[name] })
-	return slices.Collect(maps.Keys(written)), err
+	return slices.Collect(maps.Keys(written)), min(between.Sub(start), time.Since(between)), err
 }
 
 // recoverApplications returns the names of all application branches in XA RECOVER.

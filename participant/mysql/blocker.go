@@ -11,10 +11,11 @@ import (
 
 var _ sqldb.BlockerFinder = (*manager)(nil)
 
-// selectBlocker finds the oldest statement that names a table and its database, and is not a query or a branch's write.
+// selectBlocker finds the oldest maintenance statement that names a table and its database.
 // The holders of metadata locks cannot be listed without the performance schema, which is off by default in MariaDB.
 const selectBlocker = `SELECT id, user, host FROM information_schema.processlist
-	WHERE LOCATE(?, info) AND (db = ? OR LOCATE(?, info)) AND info NOT REGEXP '^(SELECT|INSERT|UPDATE|DELETE|SET) ' ORDER BY time DESC LIMIT 1`
+	WHERE info REGEXP '^[[:space:]]*(ALTER|OPTIMIZE|LOCK|CREATE|DROP|RENAME|TRUNCATE|FLUSH|ANALYZE|CHECK|REPAIR)[[:space:]]'
+		AND LOCATE(?, info) AND (db = ? OR LOCATE(CONCAT(?, '.'), REPLACE(info, ?, ''))) ORDER BY time DESC LIMIT 1`
 
 // FindBlocker implements sqldb.BlockerFinder. It tries the two tables that prepared branches have locked.
 func (m *manager) FindBlocker(ctx context.Context) (*sqldb.Blocker, error) {
@@ -22,7 +23,7 @@ func (m *manager) FindBlocker(ctx context.Context) (*sqldb.Blocker, error) {
 		b := sqldb.Blocker{Table: table}
 		err := execOn(ctx, m.control, "SELECT 1 FROM "+table+" LIMIT 0")
 		if errorNumber(err) == errLockTimeout {
-			err = m.control.QueryRowContext(ctx, selectBlocker, table, m.server.Journal(), m.server.Journal()).Scan(&b.Session, &b.User, &b.Client)
+			err = m.control.QueryRowContext(ctx, selectBlocker, table, m.server.Journal(), m.server.Journal(), "`").Scan(&b.Session, &b.User, &b.Client)
 			if err == nil {
 				b.Cancel = fmt.Sprintf("KILL QUERY %d;", b.Session)
 				return &b, nil

@@ -459,7 +459,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	mustList(t)(branchesOf(s.Markers(within(t), "", 10)))
 	mustList(t, branch)(branchesOf(other.Markers(within(t), "", 10)))
 
-	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", "other, suite"), "unused one with ")
+	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", "other, suite"), "unused one with the statement ")
 	b.do(strings.ReplaceAll(advice, "NAME", "other"))
 	mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
 }

@@ -126,6 +126,9 @@ func TestBlockerIsNamed(t *testing.T) {
 		}
 		result := b.startMaintenance("VACUUM FULL " + table)
 		branchtest.MustBeTransient(t, blocked(), "lock timeout")
+		if n := number(t, b.direct(), "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid IS NOT NULL AND database = "+sqlThisDatabase); n != 0 {
+			t.Errorf("the failed call has left %d advisory locks", n)
+		}
 
 		blocker, err := s.FindBlocker(within(t))
 		if blocker == nil || blocker.Table != table {

@@ -206,7 +206,7 @@ func (s *store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, v
 		// The following statements see everything committed before the lock was acquired.
 		view, err := s.readState(ctx, conn, batch, id)
 		if isCode(err, lockNotAvailable) {
-			return fmt.Errorf("another endpoint is working on transaction %s: %w", id, err)
+			err = fmt.Errorf("another endpoint is working on transaction %s, or maintenance has locked the journal: %w", id, err)
 		}
 		if err == nil {
 			err = do(conn, view)

@@ -135,7 +135,7 @@ func (h *hosting) awaitBinding() {
 	must(h.T, err)
 	readers := map[string]*sql.DB{pg: dbs[pg].DB, maria: mariaDB.Admin()}
 	tables := map[string]string{
-		pg:    "concordat.participant",
+		pg:    "concordat.participant JOIN concordat.owner ON participant = name",
 		maria: fmt.Sprintf("%[1]s.concordat_participant JOIN %[1]s.concordat_owner ON participant = name", schema[0]),
 	}
 

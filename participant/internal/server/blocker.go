@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -18,7 +19,7 @@ const blockerPause = 2 * time.Second
 func (s *Server) blockerLoop(ctx context.Context, db sqldb.BlockerFinder) {
 	var timeout retry.Timeout
 	for retry.Sleep(ctx, blockerPause) == nil {
-		if _, age := s.oldest(); age < s.cfg.AlertAfter {
+		if !s.hasOverdueBranch() {
 			s.alerts.resolve(resource.Ref{}, alertBlocked)
 			continue
 		}
@@ -39,4 +40,15 @@ func (s *Server) blockerLoop(ctx context.Context, db sqldb.BlockerFinder) {
 		s.alerts.raise(condition{kind: alertBlocked, message: "a statement that waits for a prepared branch blocks the agent"}, resource.Ref{}, "error", problem)
 		s.alerts.recordFailures(alertBlocked, resource.Ref{}, 0, problem)
 	}
+}
+
+// hasOverdueBranch reports whether a branch should have been settled AlertAfter ago. A statement may have to wait for an
+// application's branch until its timeout, and that needs no administrator.
+func (s *Server) hasOverdueBranch() bool {
+	for b := range s.doubt.all {
+		if time.Since(b.since) >= s.cfg.AlertAfter {
+			return true
+		}
+	}
+	return slices.ContainsFunc(s.apps.list(), func(b applicationBranch) bool { return time.Since(b.since) >= b.Timeout+s.cfg.AlertAfter })
 }

@@ -56,7 +56,7 @@ func TestSlowMarkerScansAreSpacedOut(t *testing.T) {
 func TestBlockerRaisesAnAlert(t *testing.T) {
 	runMaintained(t, func(m *maintained) {
 		m.blocker.Store(&sqldb.Blocker{Session: 42, Cancel: "KILL QUERY 42;"})
-		advance(m.cfg.AlertAfter - time.Second)
+		advance(branchOf("stuck", 1).Timeout + m.cfg.AlertAfter - time.Second)
 		want(m.fixture, "searches before the branch is overdue", m.searches.Load(), 0)
 
 		advance(5 * time.Second)

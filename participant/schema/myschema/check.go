@@ -112,7 +112,7 @@ func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
 	if s.MariaDB && !s.atLeast(10, 5) || !s.MariaDB && !s.atLeast(8, 0, 30) {
 		f.Check(false, broken, "version", "", s.Version+" may lose prepared branches", "upgrade the server to MariaDB 10.5 or MySQL 8.0.30, or newer")
 	} else {
-		f.Check(s.MariaDB || !s.atLeast(9), advice, "version", s.Version,
+		f.Check(!s.CrashesInXARecover(), advice, "version", s.Version,
 			s.Version+": XA RECOVER, which the participant runs every few seconds, has crashed MySQL 9.6.0 under load", "use MySQL 8.4")
 	}
 

@@ -22,6 +22,9 @@ type Server struct {
 	numbers  [3]int
 }
 
+// CrashesInXARecover reports whether frequent XA RECOVER under load is known to crash this major version.
+func (s Server) CrashesInXARecover() bool { return !s.MariaDB && s.atLeast(9) }
+
 // ReadServer describes what db is connected to. It needs no privileges.
 func ReadServer(ctx context.Context, db Querier) (Server, error) {
 	var version, database, user string

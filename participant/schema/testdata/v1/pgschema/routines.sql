@@ -208,7 +208,7 @@ BEGIN
 		matches := matches + 1;
 	END LOOP;
 	IF matches <> 1 THEN
-		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME''; DELETE FROM concordat.owner WHERE participant OPERATOR(pg_catalog.=) ''NAME''',
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with the statement WITH p AS (DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME'') DELETE FROM concordat.owner WHERE participant OPERATOR(pg_catalog.=) ''NAME''',
 			current_database(), coalesce('participant ' || wanted, 'single participant'),
 			coalesce((SELECT string_agg(participant, ', ' ORDER BY participant) FROM concordat.owner), 'none') USING ERRCODE = 'YC002';
 	END IF;
