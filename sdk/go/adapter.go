@@ -148,6 +148,9 @@ type Reply struct {
 	// Describe returns the status and the start of the body, or why there is no response, for an error. It is called
 	// only if the application will not get the response, and may be nil.
 	Describe func() string
+	// ConnectFailed reports that no connection was established, so that no server can have received the request.
+	// A transaction that has a hold then tries again, because a load balancer may choose another replica.
+	ConnectFailed bool
 }
 
 // Do makes the call in the run of ctx. Outside a run it only calls Send once.

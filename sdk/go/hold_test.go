@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -91,6 +92,35 @@ func TestStreamedBodyReachesTheHolder(t *testing.T) {
 	must(t, err)
 	equal(t, "bodies", w.matching("body ."), "body 1 | body 2")
 	equal(t, "requests", requests.Load(), 5)
+}
+
+func TestHoldSkipsADeadReplica(t *testing.T) {
+	w := newWorld(t)
+	url := serve(t, newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		is(t, w.write(req.Context()), nil)
+	})))
+
+	var dials atomic.Int32
+	roundRobin := func(ctx context.Context, network, address string) (net.Conn, error) {
+		if dials.Add(1)%2 == 0 {
+			address = "127.0.0.1:2"
+		}
+		return new(net.Dialer).DialContext(ctx, network, address)
+	}
+	client := &http.Client{Transport: Transport(&http.Transport{DialContext: roundRobin, DisableKeepAlives: true})}
+
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		for range 2 {
+			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader("body"))
+			resp, err := client.Do(req)
+			must(t, err)
+			resp.Body.Close()
+		}
+		return nil
+	}, WithHold())
+	must(t, err)
+	equal(t, "steps", short(w.matching("UPDATE|"+steps)), "UPDATE UPDATE prepare submit")
+	equal(t, "dials", dials.Load(), 5)
 }
 
 func TestTransactionOfAnEarlierCallCannotReachTheHold(t *testing.T) {

@@ -77,6 +77,15 @@ var seekCases = []Case{
 		c.Script(Holding(c.Call(x.Add(1)), Call(balancer.URL, x.Add(2))).With("max_retries", 0)).OK()
 		x.Is(103)
 	}},
+	{Name: "H4/a service that is down is an ordinary error, and a broken connection is no miss", Layer: AdapterRule, Run: func(c *C) {
+		x := c.Row("a")
+		breaking, requests := recording(c, func(*Message) *Message { return nil })
+		c.Holding(c.Call(x.Add(1)), Try(Call(deadReplica)), Try(Call(breaking)), c.Call(x.Add(2))).OK("other", "other").Ran(1)
+		x.Is(103)
+
+		// Some clients repeat such a request once by themselves.
+		c.Check(len(requests()) <= 2, "%d requests on connections that broke", len(requests()))
+	}},
 	{Name: "H4/two services with the same name never join each other's holds", Once: true, Alone: true, Run: func(c *C) {
 		namesake := replica(c).Call(c.Never("the handler runs"))
 		run := patientlyHolding(c.Call(c.Row("a").Add(1)), namesake)

@@ -69,8 +69,10 @@ var javaHoldCases = []Case{
 	}},
 	{Name: "Spring/holds: beans find their holder through Spring Cloud's load balancer", Only: "*jpa*", Layer: AdapterRule, Thorough: true, Run: func(c *C) {
 		instances := JSON(map[string]string{
-			"spring.cloud.discovery.client.simple.instances.orders[0].uri": c.App.URL,
-			"spring.cloud.discovery.client.simple.instances.orders[1].uri": c.Peer(c.Pools).URL,
+			"spring.cloud.discovery.client.simple.instances.orders[0].uri":   c.App.URL,
+			"spring.cloud.discovery.client.simple.instances.orders[1].uri":   c.Peer(c.Pools).URL,
+			"spring.cloud.discovery.client.simple.instances.degraded[0].uri": c.App.URL,
+			"spring.cloud.discovery.client.simple.instances.degraded[1].uri": deadReplica,
 		})
 		caller := c.StartApp(c.Pools, "SERVICE_NAME=caller", "BALANCED=true", "SPRING_APPLICATION_JSON="+string(instances))
 
@@ -80,6 +82,11 @@ var javaHoldCases = []Case{
 			c.PostTo(caller, "/run", nil, Transaction(add, Fail(500))).Fails("other", "failed on purpose")
 			c.PostTo(caller, "/run", nil, Holding(add, add, add)).OK().Ran(1)
 			x.Is(103)
+
+			// The first call may meet the dead replica. All later requests do, because the two take turns.
+			read, degraded := Call("http://degraded"+path, x.Read()).With("via", via), Call("http://degraded"+path, x.Add(1)).With("via", via)
+			c.PostTo(caller, "/run", nil, Holding(Try(read), degraded, degraded)).OK().Ran(1)
+			x.Is(105)
 		}
 	}},
 	{Name: "JDBC/holds: the HTTP client repeats its body, and follows a redirect with the new ticket", Run: func(c *C) {

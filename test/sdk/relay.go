@@ -66,3 +66,6 @@ func losesNextCommit(c *C) (pools Pools, arm Step) {
 	})
 	return pools, c.Then(func() { armed.Store(true) })
 }
+
+// deadReplica is a URL at which every connection is refused.
+const deadReplica = "http://127.0.0.1:2"

@@ -11,11 +11,13 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from aiohttp import (
+    ClientConnectorError,
     ClientHandlerType,
     ClientRequest,
     ClientResponse,
     ClientSession,
     ClientTimeout,
+    ConnectionTimeoutError,
     StreamReader,
     TraceConfig,
 )
@@ -64,7 +66,12 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
         return Answer(response, response.status, receipts, response.read, response.release)
 
     response = await call.asend(
-        request.method, str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body
+        request.method,
+        str(request.url),
+        request.headers.copy(),
+        transmit,
+        repeatable=call.holding or not request.body,
+        is_connect_error=lambda error: isinstance(error, ClientConnectorError | ConnectionTimeoutError),
     )
     response.content = cast(StreamReader, _WatchedBody(response.content, call))
     return response

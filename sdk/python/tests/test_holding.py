@@ -2,7 +2,9 @@
 
 import asyncio
 import io
+import itertools
 import os
+import socket
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -64,6 +66,16 @@ def stock() -> Iterator[Any]:
         server.shutdown()
 
 
+@pytest.fixture(params=[False, True], ids=["all replicas alive", "a dead replica"])
+def balancer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a dead replica, every other connection is refused."""
+    connect, is_dead = socket.socket.connect, itertools.cycle([False, request.param])
+    monkeypatch.setattr(
+        socket.socket, "connect", lambda self, address: connect(self, ("127.0.0.1", 2) if next(is_dead) else address)
+    )
+
+
+@pytest.mark.usefixtures("balancer")
 @pytest.mark.parametrize("client", ["requests", "httpx", "httpx on a loop that ends", "aiohttp"])
 def test_a_client_repeats_a_streamed_body_and_ends_the_hold_after_it_is_closed(client: str, stock: Any) -> None:
     headers, body = {"Authorization": "secret"}, io.BytesIO(b"order")

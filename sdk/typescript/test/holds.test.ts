@@ -5,6 +5,7 @@ import cluster from "node:cluster";
 import { once } from "node:events";
 import { chmodSync, mkdtempSync, rmSync } from "node:fs";
 import { Agent, type IncomingMessage, type RequestListener, request } from "node:http";
+import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Readable } from "node:stream";
@@ -113,6 +114,32 @@ for (const name of ["fetch", "axios with http", "axios with fetch"]) {
       [end?.method, end?.headers.authorization, end?.headers["idempotency-key"]],
       ["OPTIONS", "secret", undefined],
     );
+  });
+}
+
+for (const name of ["fetch", "axios"]) {
+  test(`${name} skips a dead replica in a call and at the end of a hold`, async (t) => {
+    const { pool, log } = database();
+    const url = await listen(
+      t,
+      serviceOf((_req, res) => pool.query("UPDATE t", () => res.end())),
+    );
+    const { client } = await coordinator(t);
+
+    let tries = 0;
+    const nextPort = () => (++tries % 2 === 0 ? 2 : Number(new URL(url).port));
+    const original = globalThis.fetch;
+    t.mock.method(globalThis, "fetch", (_url: URL, init: RequestInit) =>
+      original(`http://127.0.0.1:${nextPort()}`, init),
+    );
+    const httpAgent = Object.assign(new Agent(), { createConnection: () => connect(nextPort(), "127.0.0.1") });
+
+    const { default: axios } = await import("axios");
+    const send = name === "fetch" ? post : wrapAxios(axios.create({ httpAgent, proxy: false })).post;
+    await client.transaction(() => Promise.all([send(url), send(url)]), HOLD);
+
+    assert.deepEqual(log.join().match(/UPDATE|PREPARE/g), ["UPDATE", "UPDATE", "PREPARE"]);
+    assert.equal(tries, 5);
   });
 }
 

@@ -19,6 +19,8 @@ const (
 	unpausedMisses = 32
 	// stickyTries is how many tries in a row must fail in the same way before the connection gets the blame.
 	stickyTries = 4
+	// maxConnectFailures is how many tries in a row must fail to connect before the whole service counts as down.
+	maxConnectFailures = 16
 )
 
 // A Sender is all that the calls of a request know about it. Its fields do not change once the application's code runs.
@@ -52,7 +54,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	giveUpAt := e.From.Remaining() / 2 // the rest of the time is for a retry
 
 	for {
-		reply, response := e.try(ctx, newConnection)
+		reply, response := e.tryUntilConnected(ctx, newConnection)
 
 		var pause time.Duration
 		switch {
@@ -85,6 +87,20 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 		newConnection = newConnection || max(missesInARow, refusals) >= stickyTries
 		if !contexts.Sleep(ctx, pause) {
 			return reply, response, ctx.Err()
+		}
+	}
+}
+
+// tryUntilConnected skips the dead replicas that a load balancer may choose while the run has a hold.
+func (e Exchange) tryUntilConnected(ctx context.Context, newConnection bool) (wire.Reply, wire.Response) {
+	hasHold := e.From.Holding && len(e.Tickets) > 0
+	giveUpAt := e.From.Remaining() / 2
+
+	for tries := 1; ; tries++ {
+		reply, response := e.try(ctx, newConnection)
+		mayRepeat := hasHold && tries < maxConnectFailures && e.From.Remaining() > giveUpAt && ctx.Err() == nil
+		if !reply.ConnectFailed || !mayRepeat {
+			return reply, response
 		}
 	}
 }

@@ -17,10 +17,11 @@ type Try struct {
 
 // Reply is the response to a Try. Package concordat documents its fields.
 type Reply struct {
-	Status   int
-	Receipts []string
-	Target   string
-	Describe func() string
+	Status        int
+	Receipts      []string
+	Target        string
+	Describe      func() string
+	ConnectFailed bool
 }
 
 // A SendFunc is an adapter's way to send one try.

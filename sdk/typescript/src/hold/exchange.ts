@@ -25,6 +25,8 @@ const MAX_MISSES = 256;
 const MISSES_WITHOUT_PAUSE = 32;
 /** This many answers in a row from one replica suggest a balancer that chooses by connection. */
 const STUCK = 4;
+/** After this many failures to connect in a row, the whole service counts as down. */
+const MAX_CONNECT_FAILURES = 16;
 
 export type Target = Pick<CallRequest, "method" | "url" | "headers" | "withBody" | "signal">;
 
@@ -58,7 +60,7 @@ export class Exchange<T> {
     let streak = { holder: "", length: 0 };
 
     for (;;) {
-      const answer = await this.#sendOnce(newConnection);
+      const answer = await this.#sendUntilConnected(newConnection);
       const { response, receipts } = answer;
       const [first, holder = ""] = receipts?.words ?? [];
       const isMiss = response.status === 421 && first === "elsewhere";
@@ -96,6 +98,25 @@ export class Exchange<T> {
     return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause);
   }
 
+  /** Skips the dead replicas that a load balancer may choose while the run has a hold. */
+  async #sendUntilConnected(closeConnection: boolean): Promise<Answer<T>> {
+    const { sender } = this;
+    const hasHold = Boolean(this.hold.tickets?.size);
+    const giveUpAt = sender.remaining / 2;
+
+    for (let tries = 1; ; tries++) {
+      try {
+        return await this.#sendOnce(closeConnection);
+      } catch (error) {
+        if (!isConnectError(error)) throw error;
+        if (hasHold && tries < MAX_CONNECT_FAILURES && sender.remaining > giveUpAt) continue;
+
+        sender.failures.unavailable = true;
+        throw error;
+      }
+    }
+  }
+
   async #sendOnce(closeConnection: boolean): Promise<Answer<T>> {
     const { sender, call, target, hold } = this;
     const { id, run, lockTimeout, expires, serializable, signingKey } = sender.parameters;
@@ -128,7 +149,7 @@ export class Exchange<T> {
     const sent = outside(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
     const response = await race(sent, target.signal).catch((error: unknown) => {
       const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
-      sender.failures.unavailable ||= !wasCancelled;
+      sender.failures.unavailable ||= !wasCancelled && !isConnectError(error);
       throw error;
     });
 
@@ -172,6 +193,16 @@ export class Exchange<T> {
     const isComplete = count === (list.length === 0 ? "none" : String(list.length)) && list.length <= MAX_RECEIPTS;
     return isComplete && list.every((receipt) => qualifierOf(receipt, this.sender.runName)) ? list : undefined;
   }
+}
+
+/** Reports whether no connection was established, so that no server can have received the request. */
+function isConnectError(error: unknown): boolean {
+  if (!error) return false;
+  const { code, syscall, cause, errors } = error as NodeJS.ErrnoException & Partial<AggregateError>;
+  if (syscall === "connect" || syscall === "getaddrinfo" || code === "UND_ERR_CONNECT_TIMEOUT") return true;
+
+  // Node reports one error for each address of a host.
+  return Array.isArray(errors) ? errors.length > 0 && errors.every(isConnectError) : isConnectError(cause);
 }
 
 /** A service that refuses may have no key, so it cannot sign. So nothing but the reason is read. */

@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"strings"
@@ -154,7 +156,9 @@ func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context
 
 func reply(req *http.Request, resp *http.Response, err error) wire.Reply {
 	if err != nil {
-		return wire.Reply{Target: describeRequest(req), Describe: err.Error}
+		var opErr *net.OpError
+		connectFailed := errors.As(err, &opErr) && opErr.Op == "dial"
+		return wire.Reply{Target: describeRequest(req), Describe: err.Error, ConnectFailed: connectFailed}
 	}
 	return wire.Reply{
 		Status: effectiveStatus(resp.StatusCode, resp.Header), Receipts: resp.Header[wire.ReceiptsName],

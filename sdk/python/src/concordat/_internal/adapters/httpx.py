@@ -72,6 +72,11 @@ def _has_content(request: Any) -> bool:
         return False
 
 
+def _is_connect_error(error: Exception) -> bool:
+    """httpx and httpx2 each have their own classes."""
+    return type(error).__name__ in ("ConnectError", "ConnectTimeout")
+
+
 def _current_call() -> OutgoingCall:
     if call := OutgoingCall.current():
         return call
@@ -147,7 +152,12 @@ class _Transport:
         if call.holding:
             request.read()
         response = call.send(
-            request.method, str(request.url), request.headers, transmit, repeatable=_has_content(request)
+            request.method,
+            str(request.url),
+            request.headers,
+            transmit,
+            repeatable=_has_content(request),
+            is_connect_error=_is_connect_error,
         )
         return _watch_body(response, call)
 
@@ -165,7 +175,12 @@ class _Transport:
         if call.holding:
             await request.aread()
         response = await call.asend(
-            request.method, str(request.url), request.headers, transmit, repeatable=_has_content(request)
+            request.method,
+            str(request.url),
+            request.headers,
+            transmit,
+            repeatable=_has_content(request),
+            is_connect_error=_is_connect_error,
         )
         return _watch_body(response, call)
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import requests
 from requests.adapters import BaseAdapter
+from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 
 from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
@@ -72,7 +73,12 @@ class _Adapter:
 
         headers: Any = request.headers
         response = call.send(
-            str(request.method), str(request.url), headers, transmit, repeatable=_is_in_memory(template.body)
+            str(request.method),
+            str(request.url),
+            headers,
+            transmit,
+            repeatable=_is_in_memory(template.body),
+            is_connect_error=_is_connect_error,
         )
         if options.get("stream"):
             _watch_body(response.raw, call)
@@ -92,6 +98,12 @@ def _watch_body(raw: Any, call: OutgoingCall) -> None:
                 yield from read_chunked(*args, **options)
 
         raw.read_chunked = chunks
+
+
+def _is_connect_error(error: Exception) -> bool:
+    """requests also raises ConnectionError for a connection that breaks later. Only urllib3's reason tells which."""
+    reason = getattr(error.args[0], "reason", None) if error.args else None
+    return isinstance(reason, NewConnectionError | ConnectTimeoutError)
 
 
 def _is_in_memory(body: object) -> bool:

@@ -23,6 +23,7 @@ from ..wire.trace import missing_trace_headers
 R = TypeVar("R")
 
 _MAX_MISSES = 256
+_MAX_CONNECT_FAILURES = 16  # in a row, after which the whole service counts as down
 
 
 @dataclass(frozen=True)
@@ -85,6 +86,7 @@ class Exchange:
     headers: Mapping[str, str]  # the application's
     transmit: Callable[[Transmission], Any]
     repeatable: bool
+    is_connect_error: Callable[[Exception], bool] | None
 
     @property
     def target(self) -> str:
@@ -107,13 +109,7 @@ class Exchange:
         misses: list[str] = []
         rejections = 0
         while True:
-            remaining = milliseconds(state.remaining())
-            value, signature = replace(header, timeout_ms=remaining).sign(state.keys[0], self.method)
-            timeout = max(0.001, deadline - time.monotonic())
-            answer = await self.send_once(
-                Transmission({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end))
-            )
-            receipts = _refusal(answer) or ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
+            answer, receipts = await self._send_until_connected(state, header, headers, deadline)
 
             verdict, _, holder = (receipts.value if receipts else "").partition(" ")
             if (answer.status, verdict) == (421, "elsewhere") and header.tickets:
@@ -133,6 +129,28 @@ class Exchange:
             is_stuck = misses[-3:] == [holder] * 3 or rejections >= 2
             if is_stuck:
                 headers["Connection"] = "close"
+
+    async def _send_until_connected(
+        self, state: RunState, header: TransactionHeader, headers: dict[str, str], deadline: float
+    ) -> tuple[Answer[Any], ReceiptsHeader | None]:
+        """Skip the dead replicas that a load balancer may choose while the run has a hold."""
+        patience = (time.monotonic() + deadline) / 2
+        failures = 0
+        while True:
+            remaining = milliseconds(state.remaining())
+            value, signature = replace(header, timeout_ms=remaining).sign(state.keys[0], self.method)
+            timeout = max(0.001, deadline - time.monotonic())
+            transmission = Transmission({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end))
+
+            try:
+                answer = await self.send_once(transmission)
+            except Exception as error:
+                failures += 1
+                may_repeat = header.tickets and failures < _MAX_CONNECT_FAILURES and time.monotonic() < patience
+                if may_repeat and self.is_connect_error and self.is_connect_error(error):
+                    continue
+                raise
+            return answer, _refusal(answer) or ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
 
     async def _after_miss(self, misses: int, deadline: float) -> None:
         if misses >= _MAX_MISSES or time.monotonic() >= deadline:

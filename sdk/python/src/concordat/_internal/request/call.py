@@ -131,6 +131,7 @@ class OutgoingCall:
         transmit: Callable[[Transmission], Answer[R]],
         *,
         repeatable: bool,
+        is_connect_error: Callable[[Exception], bool] | None = None,
     ) -> R:
         """Send one HTTP request, and return the response for the application.
 
@@ -141,11 +142,14 @@ class OutgoingCall:
             transmit: Sends the request once. It is called again if the request has reached the wrong replica or a busy
                 one, and perhaps from another thread to end a hold.
             repeatable: Whether ``transmit`` can do that. If not, a transaction with the option hold fails.
+            is_connect_error: Tells whether an exception of ``transmit`` means that no connection was established. A
+                transaction that has a hold then tries again, because a load balancer may choose another replica.
 
         Raises:
             concordat.Error: The run has failed, before this request or because of its response.
         """
-        return cast(R, drive(self._send(Exchange(Threads(), method, url, headers, transmit, repeatable))))
+        exchange = Exchange(Threads(), method, url, headers, transmit, repeatable, is_connect_error)
+        return cast(R, drive(self._send(exchange)))
 
     async def asend(
         self,
@@ -155,9 +159,11 @@ class OutgoingCall:
         transmit: Callable[[Transmission], Awaitable[Answer[R]]],
         *,
         repeatable: bool,
+        is_connect_error: Callable[[Exception], bool] | None = None,
     ) -> R:
         """Like ``send``, for a client on asyncio."""
-        return cast(R, await self._send(Exchange(Asyncio(), method, url, headers, transmit, repeatable)))
+        exchange = Exchange(Asyncio(), method, url, headers, transmit, repeatable, is_connect_error)
+        return cast(R, await self._send(exchange))
 
     async def _send(self, exchange: Exchange) -> Any:
         request = self._request

@@ -8,7 +8,11 @@ import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Ticket;
 import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.net.ConnectException;
+import java.net.SocketTimeoutException;
 import java.net.URI;
+import java.net.http.HttpConnectTimeoutException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
@@ -19,6 +23,7 @@ import java.util.Map;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -118,6 +123,32 @@ class HoldTest {
         assertThat(database.inUse).hasValue(1);
         assertThat(outcomes.poll(1, TimeUnit.MINUTES)).isEqualTo(Outcome.ABORT); // another thread runs the callback
         assertThat(outcomes).isEmpty();
+    }
+
+    @Test
+    void onlyAFailureToConnectIsTriedAgain() throws Exception {
+        call(service, () -> update(source));
+        call(service, () -> {
+            assertThat(triesAfter(new ConnectException("Connection refused"))).isEqualTo(16);
+            assertThat(triesAfter(new HttpConnectTimeoutException("timed out"))).isEqualTo(16);
+            assertThat(triesAfter(new SocketTimeoutException("Connect timed out")))
+                    .isEqualTo(16);
+            assertThat(triesAfter(new SocketTimeoutException("Read timed out"))).isEqualTo(1);
+            assertThat(triesAfter(new IOException("Connection reset"))).isEqualTo(1);
+        });
+    }
+
+    private static int triesAfter(IOException error) {
+        AtomicInteger tries = new AtomicInteger();
+        Transport<Void> failing = message -> {
+            tries.incrementAndGet();
+            throw new UncheckedIOException(error);
+        };
+        try (OutgoingCall call = OutgoingCall.begin()) {
+            assertThatThrownBy(() -> call.send(URI.create("http://stock"), "POST", Map.of(), failing))
+                    .hasCause(error);
+        }
+        return tries.get();
     }
 
     private String drop() {

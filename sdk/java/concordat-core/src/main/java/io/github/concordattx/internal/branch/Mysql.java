@@ -16,13 +16,13 @@ final class Mysql extends Dialect {
     /** Returns the sum of the session's write counters, or no row if one is missing. */
     private static final String WRITE_COUNTERS =
             "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
- + " /*!80000 performance_schema.session_status */"
- + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
+                    + " /*!80000 performance_schema.session_status */"
+                    + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
     /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
     static final String SNAPSHOT_ISOLATION =
             "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
- + " /*!80000 SELECT 'OFF' LIMIT 1 */";
+                    + " /*!80000 SELECT 'OFF' LIMIT 1 */";
 
     /** The numbers of the errors for a killed connection, and for one that was idle for too long. */
     static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
@@ -125,7 +125,8 @@ final class Mysql extends Dialect {
     @Override
     boolean hasFirstSession() {
         try {
-            return run("SELECT CAST(@concordat_branch IS NOT NULL AS CHAR) LIMIT 1").contains("1");
+            return run("SELECT CAST(@concordat_branch IS NOT NULL AS CHAR) LIMIT 1")
+                    .contains("1");
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the session of the branch is gone", e);
             return false;

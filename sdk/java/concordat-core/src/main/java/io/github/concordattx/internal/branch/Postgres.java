@@ -196,8 +196,8 @@ final class Postgres extends Dialect {
 
         try {
             if (pool.onlyParticipant == null) {
-                pool.onlyParticipant = run("SELECT concordat.participant_name()")
-                        .get(0);
+                pool.onlyParticipant =
+                        run("SELECT concordat.participant_name()").get(0);
             }
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the report of this failure will name no participant", e);

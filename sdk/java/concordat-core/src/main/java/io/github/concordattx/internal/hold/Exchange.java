@@ -10,12 +10,20 @@ import io.github.concordattx.internal.wire.Target;
 import io.github.concordattx.internal.wire.Ticket;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
+import java.net.ConnectException;
+import java.net.NoRouteToHostException;
+import java.net.SocketTimeoutException;
+import java.net.UnknownHostException;
+import java.net.http.HttpConnectTimeoutException;
 import java.time.Duration;
 import java.util.Collection;
 import java.util.Comparator;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.stream.Stream;
 
 /**
  * Sends one request of a run until a service accepts it. A replica that does not have the hold answers "elsewhere" (H4),
@@ -26,6 +34,10 @@ public final class Exchange<R> {
     private static final int MAX_MISSES = 256;
     private static final int MISSES_BEFORE_PAUSES = 32;
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
+    /** After so many failures to connect in a row, the whole service counts as down. */
+    private static final int MAX_CONNECT_FAILURES = 16;
+    /** A chain of causes can have a cycle. */
+    private static final int MAX_CAUSES = 10;
 
     /** The response of the replica that has accepted the request. The source describes it for messages. */
     public record Answer<R>(Transport.Response<R> response, ResponseHeader header, String source) {
@@ -92,16 +104,8 @@ public final class Exchange<R> {
      */
     public Answer<R> send(Collection<Ticket> tickets, SignedHeader.End end) throws IOException, NotAccepted {
         while (true) {
-            SignedHeader header =
-                    sender.sign(target.method(), sender.tickets.areUsed() ? List.copyOf(tickets) : null, end);
-            if (transport.mayFollowRedirects()) {
-                header = header.withNoRedirect(target.method());
-            }
-
-            Transport.Response<R> response = transport.send(message(header));
-            int status = response.status();
-            Answer<R> answer =
-                    new Answer<>(response, verify(header, status, response.headers()), target + " answered " + status);
+            Answer<R> answer = sendUntilConnected(tickets, end);
+            int status = answer.response.status();
 
             if (isMiss(status, answer.header)) {
                 answer.discard();
@@ -116,6 +120,53 @@ public final class Exchange<R> {
                 return answer;
             }
         }
+    }
+
+    /** Skips the dead replicas that a load balancer may choose while the run has a hold. */
+    private Answer<R> sendUntilConnected(Collection<Ticket> tickets, SignedHeader.End end) throws IOException {
+        boolean hasHold = sender.tickets.areUsed() && !tickets.isEmpty();
+        long giveUpAt = (Timers.now() + deadline) / 2;
+
+        for (int tries = 1; ; tries++) {
+            try {
+                return sendOnce(tickets, end);
+            } catch (IOException | RuntimeException e) {
+                boolean mayRepeat = hasHold && tries < MAX_CONNECT_FAILURES && Timers.now() < giveUpAt;
+                if (!mayRepeat
+                        || !hasFailedToConnect(e)
+                        || Thread.currentThread().isInterrupted()) {
+                    throw e;
+                }
+            }
+        }
+    }
+
+    private Answer<R> sendOnce(Collection<Ticket> tickets, SignedHeader.End end) throws IOException {
+        SignedHeader header = sender.sign(target.method(), sender.tickets.areUsed() ? List.copyOf(tickets) : null, end);
+        if (transport.mayFollowRedirects()) {
+            header = header.withNoRedirect(target.method());
+        }
+
+        Transport.Response<R> response = transport.send(message(header));
+        int status = response.status();
+        return new Answer<>(response, verify(header, status, response.headers()), target + " answered " + status);
+    }
+
+    /** Returns whether no connection was established, so that no server can have received the request. */
+    private static boolean hasFailedToConnect(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+                .limit(MAX_CAUSES)
+                .anyMatch(Exchange::isConnectError);
+    }
+
+    private static boolean isConnectError(Throwable error) {
+        if (error instanceof SocketTimeoutException) { // Only its message tells it from a read timeout.
+            return String.valueOf(error.getMessage()).toLowerCase(Locale.ROOT).contains("connect timed out");
+        }
+        return error instanceof ConnectException
+                || error instanceof HttpConnectTimeoutException
+                || error instanceof NoRouteToHostException
+                || error instanceof UnknownHostException;
     }
 
     private Transport.Message message(SignedHeader header) {
