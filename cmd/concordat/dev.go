@@ -395,7 +395,7 @@ func (d *dev) startAgents(ctx context.Context, host *agent.Host, endpoint string
 	checks, checking := errgroup.WithContext(ctx) // at once, so that dev names every server that is not running
 	for _, n := range d.agents {
 		n.kvDir = filepath.Join(d.dir, "participants", n.name)
-		specs[n.name] = n
+		specs[n.name] = devAgent{n}
 		checks.Go(func() error { return prefixed("participant "+n.name, d.checkData(checking, n.flags())) })
 	}
 	if err := checks.Wait(); err != nil {

@@ -24,6 +24,18 @@ func withDefaultPassword(dsn, password string) string {
 	return dsn[:at] + ":" + password + dsn[at:]
 }
 
+// devAgent is an agent whose database was set up when dev started.
+type devAgent struct{ nodeAgent }
+
+// Open replaces the usual advice for a missing schema. A setup alone would not make the node accept the new database.
+func (a devAgent) Open(ctx context.Context, clusterID string) (agent.Store, error) {
+	store, err := a.nodeAgent.Open(ctx, clusterID)
+	if errors.Is(err, schema.ErrNotSetUp) {
+		err = errors.New("the database is no longer set up, probably because it was recreated: restart 'concordat dev'")
+	}
+	return store, err
+}
+
 // openResource opens the data of a participant, which must not belong to another cluster.
 func (d *dev) openResource(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	if f.dsn != "" {

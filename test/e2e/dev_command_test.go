@@ -149,3 +149,27 @@ func TestDevRunsACommand(t *testing.T) {
 		}
 	})
 }
+
+func TestDevAfterADatabaseIsRecreated(t *testing.T) {
+	t.Parallel()
+	skip.IfMissing(t, dbserver.Installed())
+	server, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	t.Cleanup(func() { must(t, server.Close()) })
+	admin, dsn, dir := openDatabase(t, "pgx", server.AdminDSN("postgres")), server.AdminDSN("shop"), t.TempDir()
+	execute(t, admin, "CREATE DATABASE shop")
+	d := startDev(t, dir, "--postgres", "shop="+dsn)
+
+	execute(t, admin, "DROP DATABASE shop WITH (FORCE)")
+	execute(t, admin, "CREATE DATABASE shop")
+	execute(t, openDatabase(t, "pgx", dsn), "CREATE TABLE orders (n int)")
+	const order, advice = `leaky pgx "$DSN" transaction 'SELECT 1'`, "restart 'concordat dev'"
+	expectAll(t, d.shell("! "+order, "DSN="+dsn), advice)
+	eventually.True(t, "the agent gives the same advice", func() bool {
+		_, findings, _ := command(t, "concordat", "doctor", "--deadline", "2s", "--nodes", d.Nodes, "--credentials", d.OperatorCredentials)
+		return strings.Contains(findings, advice)
+	})
+
+	must(t, d.Stop(cluster.Patience))
+	startDev(t, dir, "--postgres", "shop="+dsn).shell(order, "DSN="+dsn)
+}

@@ -154,7 +154,7 @@ func (b *Branch) explain(err error, step string) error {
 		return b.Fail(wire.RollbackOnly("the branch was lost before its "+step, err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
 		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
-		return fmt.Errorf("concordat: the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md): %w", err)
+		return fmt.Errorf("concordat: the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
 	}
 	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
 }

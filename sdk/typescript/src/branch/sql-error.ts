@@ -172,7 +172,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const problem =
     isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
       ? "the database is not set up for this user; run 'concordat database setup' with --app-user" +
-        " (for rotating users, see docs/operate/databases.md)"
+        " (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that"
       : `cannot ${step} the branch`;
   return new Error(`${problem}: ${messageOf(cause)}`, { cause });
 }

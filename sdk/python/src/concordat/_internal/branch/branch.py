@@ -311,6 +311,7 @@ class Branch(ABC):
             if error_code(error) in NO_ROUTINE:
                 advice = (
                     "run `concordat database setup` with --app-user (for rotating users, see docs/operate/databases.md)"
+                    ", or restart `concordat dev` if you use that"
                 )
                 raise self.state.forbid(f"the database is not set up for this user: {advice}", error) from error
             self.notice(error)

@@ -29,7 +29,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     private static final String NOT_SET_UP =
             "the database is not set up for this user; run 'concordat database setup' with --app-user"
-                    + " (for rotating users, see docs/operate/databases.md). If it is, the JDBC"
+                    + " (for rotating users, see docs/operate/databases.md),"
+                    + " or restart 'concordat dev' if you use that. If it is set up, the JDBC"
                     + " driver may route statements to other databases, as ShardingSphere's does. Such a driver cannot"
                     + " take part: connect with the database's own";
     private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
