@@ -153,6 +153,7 @@ test-mysql: build ## the database tests with MySQL instead of MariaDB; ALL=1 for
 	@.ci/deps test mysql
 	$(PRECOMPILE) $(MYSQL_PACKAGES)
 	$(GOTEST) -p 3 $(if $(ALL),,-skip '^($(subst $() ,|,$(NOT_ABOUT_MYSQL)))$$') $(MYSQL_PACKAGES) -mysql
+	$(GOTEST) -run '^Test(DevRunsACommand|CheckRollback)$$' ./test/e2e -mysql
 
 test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every framework
 

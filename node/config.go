@@ -2,12 +2,14 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"net"
 	"net/http"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
@@ -18,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Config configures a Node. DefaultConfig sets everything except the listeners and the node's identity.
@@ -38,6 +41,9 @@ type Config struct {
 	// Agents, if set, has the agents that run inside this node. The Node starts and stops it.
 	Agents *agent.Host
 
+	// Dev is set only by 'concordat dev'. No flag or setting of 'concordat server' leads to it.
+	Dev DevService
+
 	// Replaces names the member whose place this node takes, if any. Only Join reads it.
 	Replaces string
 
@@ -56,6 +62,13 @@ type Config struct {
 	// DrainTimeout bounds how long a shutdown waits for calls and for the next leader.
 	DrainTimeout time.Duration
 	Logger       hclog.Logger
+}
+
+// DevService is an additional service of a development node, which may reject the calls of the other services.
+type DevService interface {
+	pb.DevServer
+	// Intercept is a grpc.UnaryServerInterceptor for the calls that the node has authorized, over gRPC or HTTP.
+	Intercept(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error)
 }
 
 // Retention sets how long the ids of finished transactions are recognized.

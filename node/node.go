@@ -35,6 +35,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/meter"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Node is one coordinator process. Create it with Start and stop it with Close.
@@ -136,12 +137,21 @@ func (n *Node) open() (err error) {
 	n.guard.Leader, n.guard.IsMember = n.api, n.api.IsMember
 	calls := meter.NewCalls()
 	n.metrics.MustRegister(calls)
+
+	interceptors := []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, n.cfg.Agents.Interceptor()}
+	if n.cfg.Dev != nil {
+		interceptors = append(interceptors, n.cfg.Dev.Intercept) // before the quotas, because it calls this node itself
+	}
 	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
 		Credentials: n.cfg.Credentials, IsRevokedNode: n.guard.IsRevokedNode, Logger: n.log, Health: n.health,
-		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, n.cfg.Agents.Interceptor(), access.Quotas()},
+		Interceptors:       append(interceptors, access.Quotas()),
 		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
 	})
 	n.api.Register(n.rpcServer)
+	if n.cfg.Dev != nil {
+		pb.RegisterDevServer(n.rpcServer, n.cfg.Dev)
+	}
+
 	if err := n.openGateway(); err != nil {
 		return errors.Join(err, n.replica.Close(context.Background()))
 	}

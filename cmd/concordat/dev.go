@@ -18,6 +18,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/rollbackcheck"
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
@@ -73,6 +74,8 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
   concordat dev --postgres seats=postgres://127.0.0.1/seats_test -- go test ./...`,
 		Args: commandAfterDash,
 	}
+	cmd.AddCommand(newCheckRollbackCommand(a))
+
 	d, flags := &dev{app: a}, cmd.Flags()
 	postgres := flags.StringArray("postgres", nil, "run an agent for a PostgreSQL database, `NAME=DSN` with postgres://USER@HOST:PORT/DATABASE; repeatable")
 	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
@@ -98,10 +101,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 		}
 
 		if cmd.ArgsLenAtDash() >= 0 {
-			if len(command) == 0 {
-				return nil, usageErrorf("specify a command after --")
-			}
-			if err := checkProgram(command[0]); err != nil {
+			if err := checkCommand(command); err != nil {
 				return nil, err
 			}
 			d.command = command
@@ -222,6 +222,7 @@ func (d *dev) run(ctx context.Context) error {
 		return err
 	}
 	defer d.operator.Close()
+	cfg.Dev = &rollbackcheck.Server{Cluster: d.operator, Databases: d.databases}
 
 	// The node outlasts an interrupt, because the command may need it to clean up, and may leave branches to settle.
 	ctx, interrupt := context.WithCancel(access.WithReason(ctx, "concordat dev"))

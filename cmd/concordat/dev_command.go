@@ -20,6 +20,14 @@ func commandAfterDash(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
+// checkCommand returns a usage error unless args start with a program.
+func checkCommand(args []string) error {
+	if len(args) == 0 {
+		return usageErrorf("specify a command after --")
+	}
+	return checkProgram(args[0])
+}
+
 // checkProgram returns a usage error unless a program exists.
 func checkProgram(name string) error {
 	_, err := exec.LookPath(name)

@@ -20,6 +20,9 @@ func quietApp() *app {
 	return &app{stdin: strings.NewReader(""), stdout: io.Discard, stderr: io.Discard, env: func(string) string { return "" }}
 }
 
+// isGroup reports whether cmd does nothing but hold subcommands.
+func isGroup(cmd *cobra.Command) bool { return cmd.HasSubCommands() && cmd.Use == cmd.Name() }
+
 // Every command has a summary, checks its arguments and has valid examples.
 func TestEveryCommandHasHelp(t *testing.T) {
 	all := everyCommand(newRootCommand(quietApp()))
@@ -54,7 +57,7 @@ func checkExample(of *cobra.Command, line string) error {
 	if err := cmd.ParseFlags(rest); err != nil {
 		return err
 	}
-	if cmd.HasSubCommands() {
+	if isGroup(cmd) {
 		return errors.New("it names no command")
 	}
 	if of.HasParent() && !strings.HasPrefix(cmd.CommandPath(), of.CommandPath()) {
@@ -105,8 +108,8 @@ func TestEveryCommandHasAScript(t *testing.T) {
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
 	}
-	scripts := []byte("exec concordat demo\nexec concordat dev\n") // test/e2e runs them
-	scripts = append(scripts, "exec concordat point restore\n"...) // test/failover does, after real recoveries
+	scripts := []byte("exec concordat demo\nexec concordat dev check-rollback\n") // test/e2e runs them
+	scripts = append(scripts, "exec concordat point restore\n"...)                // test/failover does, after real recoveries
 	for _, name := range files {
 		text, err := os.ReadFile(name)
 		if err != nil {
@@ -118,7 +121,7 @@ func TestEveryCommandHasAScript(t *testing.T) {
 		scripts = append(scripts, "exits 2 concordat "+line+"\n"...)
 	}
 	for _, cmd := range everyCommand(newRootCommand(quietApp())) {
-		if cmd.HasSubCommands() {
+		if isGroup(cmd) {
 			continue
 		}
 		path := regexp.QuoteMeta(cmd.CommandPath()) + `( |$)`
@@ -150,6 +153,9 @@ var badUsage = map[string]string{
 	"dev --kv a=b":                           "--kv: must be a name",
 	"dev --kv a --mysql a=/b":                "two participants have the name a",
 	"dev make test":                          "write -- before the command",
+	"dev check-rollback":                     "specify a command",
+	"dev check-rollback curl":                "write -- before the command",
+	"dev check-rollback --wait -1s -- sh":    "--wait",
 	"dev --":                                 "specify a command",
 	"dev -- ./missing":                       "the command cannot run",
 	"dev --port 65535":                       "--port: 0 to 65533",

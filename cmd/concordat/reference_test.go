@@ -56,7 +56,7 @@ func reference(t *testing.T) string {
 	t.Helper()
 	var b strings.Builder
 	b.WriteString(referenceHead)
-	commands := slices.DeleteFunc(everyCommand(newRootCommand(quietApp())), (*cobra.Command).HasSubCommands)
+	commands := slices.DeleteFunc(everyCommand(newRootCommand(quietApp())), isGroup)
 
 	b.WriteString("## Commands\n\nThe last column names what `-o json` prints. A second name is that of each line of `-o jsonl`.\n\n")
 	b.WriteString("| command | what it does | JSON |\n|---|---|---|\n")

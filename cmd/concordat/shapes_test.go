@@ -77,6 +77,7 @@ var outputs = map[string]outputShape{
 	"participants conform": {"ConformReport", ""},
 	"participants census":  {"Censuses", "Census"},
 	"dev":                  {"Dev", ""},
+	"dev check-rollback":   {"RollbackCheck", ""},
 	"doctor":               {"Findings", "Finding"},
 
 	"access list":      {"Policy", ""},
@@ -195,6 +196,7 @@ var shapes = sync.OnceValue(func() []shape {
 			{"value", "any JSON", "Absent if the key does not exist." + optional},
 		}},
 		{"Dev", "What dev prints when it is ready, always on one line.", &devReady{}},
+		{"RollbackCheck", "The result of a rollback check.", &pb.RollbackCheck{}},
 		{"Version", "This program.", []field{
 			{"version", "string", ""}, {"commit", "string", ""}, {"go", "string", ""},
 			{"max_cluster_version", "number", "The highest cluster version that it supports."},

@@ -225,6 +225,15 @@ func (c *Client) Backup(ctx context.Context) (file []byte, err error) {
 	return file, err
 }
 
+// Dev waits until a node accepts a connection, and returns its service Dev. The calls of that service are not retried.
+func (c *Client) Dev(ctx context.Context) (dev pb.DevClient, err error) {
+	err = c.onAnyNode(ctx, func(_ context.Context, conn *rpc.Conn) error {
+		dev = pb.NewDevClient(conn)
+		return nil
+	})
+	return dev, err
+}
+
 // CreatePoint creates a restore point. If a node fails, it starts again at another.
 func (c *Client) CreatePoint(ctx context.Context, req *pb.CreatePointRequest) (*pb.RestorePoint, error) {
 	return pb.NewBackupsClient(via(c.onAnyNode)).CreatePoint(ctx, req)

@@ -52,6 +52,7 @@ func TestBookings(t *testing.T) {
 	execute(t, b.payments, fmt.Sprintf("INSERT INTO account VALUES ('rich', %d), ('poor', %d)", rich, poor))
 	b.dev = startDev(t, t.TempDir(), "--postgres", "seats="+seats, "--mysql", "payments="+payments, "--kv", "profiles")
 	victims := []*local.Process{b.service("seats", "SEATS_DSN="+seats), b.service("payments", "PAYMENTS_DSN="+payments), b.dev.Process}
+	b.checkRollback()
 
 	load := startLoad(t, clients, func(int) { b.book(b.next.Add(1)) })
 	for _, p := range victims {
