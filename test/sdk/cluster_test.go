@@ -419,11 +419,21 @@ var endCases = []Case{
 
 		// A library may repeat the Submit in the background until its deadline, which must precede the last check of the pools.
 		cancelled := Transaction(x.Add(1), c.Call(y.Add(1)), Op("background", c.Then(sent.Wait), Op("cancel")))
-		c.Script(p.with(cancelled.With("deadline", 10*time.Second))).Fails(Any)
+		c.Script(p.with(cancelled.With("deadline", 10*time.Second))).Fails("unknown-outcome")
 		ended.Set()
 		c.ToNode(p.sent(submit)[0])
 		x.Becomes(101)
 		y.Becomes(101)
+	}},
+	{Name: "cluster/a panic in a callback does not hide the commit", Layer: ProtocolRule, Run: func(c *C) {
+		x := c.Row("a")
+		if r := c.Transaction(x.Add(1), AfterCommit(Op("panic"))); r.Error.Kind != "unknown-outcome" {
+			r.OK()
+		}
+		x.Is(101)
+	}},
+	{Name: "cluster/cancellations at random moments never contradict the database", Once: true, Alone: true, Thorough: true, Run: func(c *C) {
+		cancelAtRandom(c, c.App)
 	}},
 }
 

@@ -91,6 +91,9 @@ var pythonCases = []Case{
 		output, err := app.CombinedOutput()
 		c.Check(err != nil && strings.Contains(string(output), "set "+KeysVariable), "the application has ended with %v: %s", err, output)
 	}},
+	{Name: "Python/signals at random moments never contradict the database", Only: "*+requests", On: []Engine{Postgres, MariaDB}, Alone: true, Thorough: true, Run: func(c *C) {
+		cancelAtRandom(c, c.StartApp(c.Pools, "WORKERS=1", "THREADS=1")) // only the main thread handles signals
+	}},
 	{Name: "Python/each use has the tenant that the application has chosen", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.Request(chooseSchema("tenant"), chosenSchema, chooseSchema("public"), chosenSchema).OK("tenant", "public")
 	}},

@@ -91,7 +91,8 @@ def test_a_refused_commit_is_a_rollback(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "rollback_fails"), [(TimeoutError(), False), (ServerError("57P01"), False), (ServerError("40001"), True)]
+    ("error", "rollback_fails"),
+    [(TimeoutError(), False), (Exception(30), False), (ServerError("57P01"), False), (ServerError("40001"), True)],
 )
 def test_only_the_servers_error_and_a_rollback_prove_a_rollback(
     shop: Shop, error: Exception, rollback_fails: bool
@@ -109,8 +110,10 @@ def test_only_the_servers_error_and_a_rollback_prove_a_rollback(
 def test_an_interrupt_during_the_commit_is_not_reported_as_a_rollback(shop: Shop) -> None:
     threads = set(threading.enumerate())
     shop.fail("COMMIT", KeyboardInterrupt())
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.raises(KeyboardInterrupt) as raised:
         shop.transact()
+    assert isinstance(raised.value.__cause__, concordat.UnknownOutcomeError)
+    assert raised.value.__cause__.reason == "ONE_PHASE"
 
     for thread in set(threading.enumerate()) - threads:  # one would send the report
         if not thread.daemon:
@@ -143,4 +146,4 @@ def test_a_cancellation_rolls_back_only_before_the_commit(shop: Shop, is_under_w
 
     asyncio.run(main())
     assert ("COMMIT" in shop.sent) == is_under_way
-    assert (shop.callbacks, shop.cluster_calls) == (["commit" if is_under_way else "rollback"], [])
+    assert (shop.callbacks, shop.cluster_calls) == ((["commit"], []) if is_under_way else (["rollback"], ["report"]))

@@ -12,8 +12,10 @@ import importlib
 import inspect
 import json
 import os
+import signal
 import threading
 import time
+import traceback
 from concurrent import futures
 
 import concordat
@@ -149,6 +151,23 @@ class OnPurposeError(Exception):
         self.status = status
 
 
+class TimeLimit:
+    """Cancels a blocking transaction on the main thread as Celery's soft time limit does: a signal handler raises."""
+
+    def __init__(self):
+        self.on_purpose = False
+        signal.signal(signal.SIGALRM, self.handle)
+
+    def cancel(self):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)
+
+    def handle(self, number, frame):
+        in_transaction = any(each.f_code is concordat.Client.run.__code__ for each, _ in traceback.walk_stack(frame))
+        if self.on_purpose and in_transaction:
+            self.on_purpose = False
+            raise RuntimeError("the transaction was cancelled")
+
+
 def describe(error):
     causes = []
     while error:
@@ -222,7 +241,7 @@ class Scope:
     begun: dict = dataclasses.field(default_factory=dict)  # the open local transaction of each pool
     outer: dict = dataclasses.field(default_factory=dict)  # the scope around each pool's separate transaction
     held: dict = dataclasses.field(default_factory=dict)  # the connection of each pool that a step has taken
-    task: asyncio.Task | None = None  # of the enclosing transaction
+    task: asyncio.Task | TimeLimit | None = None  # of the enclosing transaction
     worker: object = None  # the thread for Django's ORM
 
     def but(self, **changes):
@@ -353,6 +372,8 @@ class Scope:
         call = self.call_client(step, "run", function(work), **options)
         if ASYNC:
             call = scope.task = asyncio.create_task(call)
+        elif threading.current_thread() is threading.main_thread():
+            scope.task = TimeLimit()
         try:
             result = await call
         except asyncio.CancelledError as error:

@@ -44,4 +44,7 @@ def can_follow_commit(error: BaseException) -> bool:
     PostgreSQL does that with a cancellation that arrives during the commit, if it then logs the statement's duration.
     """
     code = error_code(error)
+    is_from_mysql_driver = any(base.__name__ == "MySQLError" for base in type(error).__mro__)
+    if isinstance(code, int) and not is_from_mysql_driver:  # such as a signal handler's TimeLimitExceeded(30)
+        return True
     return is_disconnection(error) or (isinstance(code, str) and code.startswith(("53", "57", "58", "XX")))

@@ -115,12 +115,15 @@ class Client:
             deadline: The time for all runs and the commit.
 
         Raises:
-            UnknownOutcomeError: The transaction may have committed. After any other error, this call has not.
+            UnknownOutcomeError: The transaction may have committed. It also replaces an Exception that a signal handler
+                raises during the commit. After any other Exception, this call has not committed.
+            BaseException: One that is no Exception, such as KeyboardInterrupt, propagates. If the transaction may have
+                committed, its ``__cause__`` is an UnknownOutcomeError, which is also logged.
         """
         options = Options(
             id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
         )
-        return drive(_run(self, Threads(), options, function))
+        return _run(self, options, function)
 
     async def arun(
         self,
@@ -135,21 +138,28 @@ class Client:
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
-        """Like ``run``, for an async function. A cancellation rolls back, unless the commit has been requested."""
+        """Like ``run``, for an async function.
+
+        A cancellation rolls back, unless the commit has been requested. The commit then goes on, and the ``__cause__``
+        of the CancelledError is an UnknownOutcomeError. ``asyncio.timeout`` wraps both in a TimeoutError, which
+        therefore does not prove a rollback: prefer the option ``deadline``.
+        """
         options = Options(
             id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
         )
-        return await _run(self, Asyncio(), options, function)
+        return await _arun(self, options, function)
 
     def submit(self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30) -> Result[None]:
         """Commit one JSON payload for each participant. Repeating it with its id returns the first outcome."""
-        return drive(_begin(self, Threads(), Options(id, deadline=deadline)).submit(payloads))
+        begun = _begin(self, Threads(), Options(id, deadline=deadline))
+        return begun.complete(begun.submit(payloads))
 
     async def asubmit(
         self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30
     ) -> Result[None]:
         """Like ``submit``."""
-        return await _begin(self, Asyncio(), Options(id, deadline=deadline)).submit(payloads)
+        begun = _begin(self, Asyncio(), Options(id, deadline=deadline))
+        return await begun.acomplete(begun.submit(payloads))
 
     def get(self, id: str, *, deadline: float = 30) -> Outcome:
         """Return the outcome of a transaction. An unknown id is a ClusterError with the reason NOT_FOUND.
@@ -211,11 +221,11 @@ def transaction(
 
         @functools.wraps(function)
         def blocking(*args: Any, **kwargs: Any) -> Any:
-            return drive(_run(client, Threads(), options, functools.partial(function, *args, **kwargs))).value
+            return _run(client, options, functools.partial(function, *args, **kwargs)).value
 
         @functools.wraps(function)
         async def asynchronous(*args: Any, **kwargs: Any) -> Any:
-            return (await _run(client, Asyncio(), options, functools.partial(function, *args, **kwargs))).value
+            return (await _arun(client, options, functools.partial(function, *args, **kwargs))).value
 
         return asynchronous if inspect.iscoroutinefunction(function) else blocking
 
@@ -242,10 +252,20 @@ def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transac
     return Transaction(attempts, Committer(client._cluster, attempts), client._keys, client._deadlocks)
 
 
-async def _run(client: Client | None, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Result[Any]:
+def _run(client: Client | None, options: Options, function: Callable[[], Any]) -> Result[Any]:
     if request := current():  # a service that joins needs no client
-        return Result(await _join(request, runtime, options, function), request.id)
-    return await _begin(client, runtime, options).run(function)
+        return Result(drive(_join(request, Threads(), options, function)), request.id)
+
+    begun = _begin(client, Threads(), options)
+    return begun.complete(begun.run(function))
+
+
+async def _arun(client: Client | None, options: Options, function: Callable[[], Any]) -> Result[Any]:
+    if request := current():
+        return Result(await _join(request, Asyncio(), options, function), request.id)
+
+    begun = _begin(client, Asyncio(), options)
+    return await begun.acomplete(begun.run(function))
 
 
 async def _join(request: Request, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Any:

@@ -13,7 +13,7 @@ from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, Con
 from ..wire.names import participant_of
 from .options import Outcome, Result
 from .report import Report
-from .run import Attempts, RetryError, Run
+from .run import Attempts, RequestedCommit, RetryError, Run
 
 
 def _aborted(id: str, answer: Json) -> AbortedError:
@@ -100,8 +100,15 @@ class Committer:
                 await self._roll_back(run)
                 rolled_back = True
                 return None
-        except (Error, RetryError) as error:
-            rolled_back = not isinstance(error, UnknownOutcomeError)
+        except (Error, RetryError):
+            rolled_back = not self._attempts.requested_commit
+            raise
+        except BaseException:  # a signal handler has raised it, and the locks must not stay until the timeout
+            if not self._attempts.requested_commit:
+                await self._roll_back(run)
+                rolled_back = True
+            elif not self._attempts.requested_commit.in_one_phase:
+                await self._release(run)
             raise
         finally:
             await run.close()
@@ -116,6 +123,7 @@ class Committer:
         return result
 
     async def _roll_back(self, run: Run) -> None:
+        self._attempts.requested_commit = None
         await run.close(commit=False)
 
         # A failed commit leaves no branch. But its Release tells the leader that the database may refuse branches (F3).
@@ -187,6 +195,7 @@ class Committer:
 
     def _failed(self, error: ClusterError) -> Exception:
         """Return what to raise for a Submit that has certainly not committed."""
+        self._attempts.requested_commit = None
         self.report.is_logged = False
         if error.details.get("action") != "RETRY":
             self.report.note_failure("CLUSTER_ERROR")
@@ -202,6 +211,8 @@ class Committer:
         body = {"id": id, "wait": "COMPLETED", "chosen_id": self._chosen_id is not None, **body}
         deadline = max(deadline, time.monotonic() + 1)  # a hopeless try would only make the outcome unknown
         tries.stop_runs = not body["branches"]  # with payloads, it may only be waiting for a slow vote
+
+        self._attempts.requested_commit = RequestedCommit(id)
         answer = await self._cluster.submit(self._attempts.runtime, body, deadline, tries)
         if answer.get("outcome") not in ("COMMIT", "ABORT"):
             tries.sent = tries.unanswered = True
@@ -224,6 +235,7 @@ class Committer:
 
     def _result(self, id: str, answer: Json) -> Result[None]:
         if _outcome(id, answer) is Outcome.ABORT:
+            self._attempts.requested_commit = None
             error = _aborted(id, answer)
             if error.code == "CONFLICT" and not self._chosen_id:  # a chosen id stays aborted
                 self.report.note_failure("OTHER_CONFLICT", error.participant)

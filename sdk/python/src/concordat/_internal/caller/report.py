@@ -21,7 +21,6 @@ class Report:
         self.last_id = ""
         self.was_raised_by_function = False  # the error that ends the transaction
         self.is_logged = False  # the cluster has, or may have, a decision about the last run
-        self.may_have_committed = False  # in one phase, while the caller was cancelled or interrupted
 
     def body(self) -> Json:
         duration = f"{time.monotonic() - self._attempts.started:.3f}s"
@@ -38,7 +37,7 @@ class Report:
     async def send_rollback(self, error: BaseException) -> None:
         """Tell the cluster of a rollback that it has not logged, so that `tx list` and the console show it (L14)."""
         has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
-        is_unlogged_rollback = self.last_id and not self.is_logged and not self.may_have_committed
+        is_unlogged_rollback = self.last_id and not self.is_logged and not self._attempts.requested_commit
         if not is_unlogged_rollback or (has_other_outcome and not self.was_raised_by_function):
             return
 

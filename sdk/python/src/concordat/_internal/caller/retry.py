@@ -13,10 +13,11 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from ..context import Bound
+from ..log import logger
 from ..request.context import current
 from ..request.warnings import MANY_SUBTRANSACTIONS, Warnings
-from ..runtime import MAX_PAUSE
-from ..wire.errors import ClusterError, ConflictError, Error, RollbackOnlyError, RunTimeoutError, SecondCallError
+from ..runtime import MAX_PAUSE, Step, drive
+from ..wire.errors import ClusterError, ConflictError, Error, RollbackOnlyError, RunTimeoutError, SecondCallError, UnknownOutcomeError
 from ..wire.failure import Failure
 from ..wire.names import participant_of, random_name
 from ..wire.trace import Span
@@ -55,6 +56,46 @@ class Transaction:
 
         self._repeated_calls = 0
         self._last_error: Error | None = None
+
+    def complete(self, step: Step[T]) -> T:
+        """Run ``run`` or ``submit`` in this thread, so that no exception hides a commit.
+
+        A signal handler can raise in any call, even in the ``__exit__`` of a context manager. This is therefore a plain
+        try statement, and its callers must return without a further call.
+        """
+        try:
+            return drive(step)
+        except BaseException as error:
+            self._disclose_commit(error)
+            raise
+
+    async def acomplete(self, step: Step[T]) -> T:
+        """Like ``complete``, on asyncio."""
+        try:
+            return await step
+        except BaseException as error:
+            self._disclose_commit(error)
+            raise
+
+    def _disclose_commit(self, error: BaseException) -> None:
+        """If the transaction may have committed, raise UnknownOutcomeError, or make that the cause of a cancellation."""
+        commit = self._attempts.requested_commit
+        if not commit or isinstance(error, UnknownOutcomeError):
+            return
+
+        advice = "check the data" if commit.in_one_phase else "call Client.get"
+        unknown = UnknownOutcomeError(
+            f"the outcome of transaction {commit.id} is unknown, because {type(error).__name__} interrupted its "
+            f"commit: {advice} before you repeat the work",
+            commit.id,
+            "ONE_PHASE" if commit.in_one_phase else "",
+        )
+        if isinstance(error, Exception):
+            raise unknown from error
+
+        # A cancellation or an exit must propagate as it is, and usually nothing prints its traceback.
+        unknown.__cause__, error.__cause__ = error.__cause__, unknown
+        logger.warning("%s", unknown)
 
     async def get(self, id: str) -> Outcome:
         return await self._committer.get(id)
@@ -146,7 +187,6 @@ class Transaction:
             result = await self._attempts.runtime.shield(self._committer.end(run, succeeded=raised is None))
         except BaseException:
             run.cancelled = True
-            self._report.may_have_committed = raised is None and run.ends_in_one_phase
             raise
 
         if result:

@@ -19,6 +19,14 @@ from .lock_timeout import Deadlocks, choose_lock_timeout
 from .options import Options
 
 
+@dataclass(frozen=True)
+class RequestedCommit:
+    """A commit that the cluster, or in one phase the database, may have received."""
+
+    id: str
+    in_one_phase: bool = False
+
+
 @dataclass
 class Attempts:
     """How many runs a transaction has had, and how many more it may have. Times are those of time.monotonic."""
@@ -28,6 +36,7 @@ class Attempts:
     in_test_mode: bool = False
     started: float = field(default_factory=time.monotonic)
     retries: int = 0
+    requested_commit: RequestedCommit | None = None  # set before it is sent, and cleared only by a certain rollback
 
     @property
     def deadline(self) -> float:
@@ -68,6 +77,7 @@ class Run(Request):
         )
         super().__init__(attempts.runtime, header, keys, options.isolation, limit)
 
+        self._attempts = attempts
         self.since = since
         self.payloads: list[Json] = []
         self.cancelled = False
@@ -99,6 +109,9 @@ class Run(Request):
     def _check_before_commit(self) -> None:
         """Make the checks that otherwise follow the prepare, because nothing can undo a commit."""
         self._check_obstacles()
+
+        # This may run in another thread. In this order, a cancellation either prevents the commit or learns of it.
+        self._attempts.requested_commit = RequestedCommit(self.id, in_one_phase=True)
         if self.cancelled:
             self.state.forbid("the transaction was cancelled")
         self.state.check_failure()

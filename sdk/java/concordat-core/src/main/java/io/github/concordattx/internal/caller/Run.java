@@ -43,6 +43,7 @@ final class Run {
     private final long deadline;
     private List<Receipt> own = List.of();
     private Outcome outcome = Outcome.ABORT;
+    private boolean inOnePhase;
 
     /** The deadline is that of the transaction. */
     Run(
@@ -65,8 +66,23 @@ final class Run {
 
     <T, E extends Throwable> Result<T> execute(Work<T, E> function) throws E, Failed {
         try {
+            return workAndEnd(function);
+        } catch (RuntimeException | Error e) {
+            if (outcome == Outcome.ABORT) {
+                throw e;
+            }
+
+            // A driver or a callback has thrown this after the commit was requested. It must not look like a rollback.
+            String id = request.run.id;
+            throw new Failed(inOnePhase ? UnknownOutcomes.ofOnePhase(id, e) : UnknownOutcomes.unanswered(id, e), false);
+        }
+    }
+
+    private <T, E extends Throwable> Result<T> workAndEnd(Work<T, E> function) throws E, Failed {
+        try {
             T value = work(function);
-            if (allowsOnePhase && request.mayCommitInOnePhase()) {
+            inOnePhase = allowsOnePhase && request.mayCommitInOnePhase();
+            if (inOnePhase) {
                 return new Result<>(value, request.run.id, List.of(), commitOnePhase());
             }
 
