@@ -62,6 +62,7 @@ func Local(ctx context.Context) context.Context { return request.Local(ctx) }
 // process ends; see [WaitForCallbacks]. Work that must not be lost belongs in a job queue in the database: see
 // docs/guides/job-queues.md.
 //
+// A panic in one is logged, and the remaining ones do not run.
 // In a caller, they run before [Client.Transaction] returns. In a service they run after the response, in a goroutine of
 // their own. The request must use a wrapped pool, because the service learns the outcome from its database.
 //

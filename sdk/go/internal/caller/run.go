@@ -70,6 +70,8 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 }
 
 func runCallbacks(r *request.Request, committed bool) {
+	defer request.LogPanic(r.ID) // the application would take a panic for a rollback
+
 	r.Close() // they may need its connections
 	request.RunCallbacks(r.Effects.TakeCallbacks(), committed)
 }

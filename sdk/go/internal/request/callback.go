@@ -67,6 +67,13 @@ func RunCallbacks(callbacks []hold.Callback, committed bool) {
 	}
 }
 
+// LogPanic, when deferred, recovers from a panic in a callback of the transaction id.
+func LogPanic(id string) {
+	if p := recover(); p != nil {
+		log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
+	}
+}
+
 // watches has a channel as a key for each request of this process whose callbacks are pending. It is closed when they
 // have run or were dropped.
 var watches sync.Map
@@ -90,12 +97,10 @@ func inBackground(id string, run func()) {
 
 	go func() {
 		defer func() {
-			if p := recover(); p != nil { // as net/http does for the handler
-				log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
-			}
 			watches.Delete(finished)
 			close(finished)
 		}()
+		defer LogPanic(id) // as net/http does for the handler
 		run()
 	}()
 }
