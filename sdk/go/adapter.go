@@ -50,7 +50,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 // An IncomingRequest is a request in a caller's transaction; see [Service.Join]. It is not safe for concurrent use.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
-type IncomingRequest struct{ incoming *request.Incoming }
+type IncomingRequest struct{ incoming request.Joined }
 
 // Finish ends the request's work. If status, an HTTP status, is below 400, the work is prepared or held for the commit.
 // Otherwise its writes are undone. If the framework has reported an error, pass 500; if the caller gets a success nevertheless,

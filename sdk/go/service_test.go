@@ -68,7 +68,6 @@ func TestRouteWithoutIncomingIsRejected(t *testing.T) {
 
 func TestServiceWithoutAKeyIsRejected(t *testing.T) {
 	t.Setenv("CONCORDAT_SIGNING_KEYS", "")
-	request.TestMode.Store(false)
 
 	accepting := ServiceConfig{Routes: map[string]Route{"/orders": {Incoming: Accept}}}
 	for _, config := range []ServiceConfig{accepting, {Default: Route{Incoming: Require}}} {
@@ -79,7 +78,7 @@ func TestServiceWithoutAKeyIsRejected(t *testing.T) {
 	_, err := NewService(ServiceConfig{Default: Route{Incoming: Ignore}})
 	must(t, err)
 
-	NewTestClient(TestConfig{})
+	newTestClient(t, TestConfig{})
 	_, err = NewService(accepting)
 	must(t, err)
 }

@@ -18,13 +18,13 @@ type TestConfig struct {
 // database that has savepoints, and with mocks of database/sql. Nothing else turns this mode on.
 //
 // Call it before [NewService] and [WrapDB], which from then on accept a missing key and any driver in this process.
+// Routes with [Require] then also serve requests without a transaction.
 //
 // A run is an ordinary transaction in each wrapped pool. If the function succeeds, they commit independently, which is
 // not atomic, and the callbacks run. Calls have no header and need no receipts. To test a handler in a transaction, call
 // its ServeHTTP in the function, with a request that has the function's context.
 //
-// The rules that need the agent's routines do not apply: second calls and what stored functions do go unnoticed, and
-// SET LOCAL lasts until the end of the run.
+// docs/guides/testing.md says how the mode differs from production.
 func NewTestClient(config TestConfig) *Client {
 	return &Client{caller: caller.NewTestClient(config.ForceRetry, func(p wire.Payload) {
 		if config.OnBranch != nil {

@@ -24,7 +24,13 @@ def forgive(exception: Exception, context: object) -> HttpResponse:
     return HttpResponse("sorry")
 
 
+def add(request: HttpRequest) -> HttpResponse:
+    insert(2)
+    return HttpResponse()
+
+
 urlpatterns = [
+    path("add", add),
     path("rest", api_view()(lambda request: concordat.after_commit(int) or 1 / 0)),
     path("fail", lambda request: HttpResponse(concordat.after_commit(int) or int("no number"))),
     path("query/<alias>", lambda request, alias: HttpResponse(connections[alias].cursor().execute("SELECT 1"))),
@@ -119,3 +125,13 @@ class InTestCase(TestCase):
     def test_a_block_of_the_application_is_refused_as_in_production(self) -> None:
         with pytest.raises(concordat.RollbackOnlyError, match="non_atomic_requests"), transaction.atomic():
             concordat.transaction(rows)()
+
+    @concordat.testing.enable(force_retry=True)
+    def test_a_view_rolls_back_and_commits_with_the_run_that_calls_it(self) -> None:
+        concordat.Client().run(lambda: self.client.post("/add"))
+        assert rows() == [1, 2]
+
+    @concordat.testing.enable()
+    def test_a_handled_exception_of_a_view_does_not_commit(self) -> None:
+        with pytest.raises(concordat.RollbackOnlyError, match="fail too"):
+            concordat.Client().run(lambda: self.client.post("/fail"))

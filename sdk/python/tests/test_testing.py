@@ -1,10 +1,14 @@
 """Test mode. test_django.py has it inside a TestCase."""
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import fastapi
+import fastapi.testclient
+import flask
 import httpx
 import pytest
 from sqlalchemy import Engine, create_engine, event, text
@@ -12,9 +16,14 @@ from sqlalchemy.orm import Session
 from support import application, wsgi_client
 
 import concordat
+import concordat.asgi
 import concordat.httpx
 import concordat.sqlalchemy
 import concordat.testing
+import concordat.wsgi
+from concordat._internal.caller.options import Options
+from concordat._internal.caller.run import Attempts
+from concordat._internal.runtime import Threads
 
 INSERT, COUNT = text("INSERT INTO t VALUES (1)"), text("SELECT count(*) FROM t")
 
@@ -120,3 +129,66 @@ def test_a_serializable_run_commits_with_a_nested_function(engine: Engine) -> No
         assert serializable(serializable(insert_and_count))(session) == 1
     with Session(engine) as session:
         assert session.scalar(COUNT) == 1
+
+
+@concordat.testing.enable()
+def test_a_chosen_id_commits_once() -> None:
+    client = concordat.Client()
+    with pytest.raises(concordat.ClusterError, match="not found"):
+        client.get("a")
+
+    client.run(int, id="a")
+    assert client.get("a") is concordat.Outcome.COMMIT
+    with pytest.raises(concordat.AlreadyCommittedError):
+        client.run(int, id="a")
+
+
+@concordat.testing.enable(force_retry=True)
+def test_a_run_survives_a_pause_in_a_debugger(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses = [time.monotonic()]
+    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    concordat.Client().run(lambda: pauses.append(600))
+    assert pauses[1:] == [600, 600]
+
+
+def test_the_deadline_follows_a_frozen_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 1e9)
+    assert Attempts(Threads(), Options()).deadline == 1e9 + 30
+
+
+@pytest.mark.parametrize("framework", ["flask", "fastapi"])
+@concordat.testing.enable()
+def test_a_request_of_a_test_client_joins_the_run(engine: Engine, framework: str) -> None:
+    def handle(status: int) -> Any:
+        with engine.begin() as connection:
+            connection.execute(COUNT if status == 404 else INSERT)
+        return ("", status) if framework == "flask" else fastapi.Response(status_code=status)
+
+    routes: Any = {"POST /*": {"incoming": "require"}}
+    if framework == "flask":
+        app: Any = flask.Flask(__name__)
+        app.post("/<int:status>")(handle)
+        app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app, routes=routes)
+        client = app.test_client()
+    else:
+        app = fastapi.FastAPI()
+        app.post("/{status}")(handle)
+        app.add_middleware(concordat.asgi.Middleware, routes=routes)
+        client = fastapi.testclient.TestClient(app)
+
+    @concordat.transaction
+    def post(*statuses: int, then_fail: bool = False) -> None:
+        for status in statuses:
+            assert client.post(f"/{status}").status_code == status
+        if then_fail:
+            raise KeyError
+
+    with pytest.raises(concordat.RollbackOnlyError, match="fail too"):
+        post(409)
+    with pytest.raises(KeyError):
+        post(200, 409, then_fail=True)
+    post(200, 404)
+    assert concordat.transaction(client.put)("/200").status_code == 403
+
+    with engine.connect() as connection:
+        assert connection.scalar(COUNT) == 1

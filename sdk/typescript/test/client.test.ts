@@ -1,8 +1,11 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
+import { setTimeout as delay } from "node:timers/promises";
 import * as concordat from "concordat";
+import { plugin } from "concordat/fastify";
 import { enableTestMode } from "concordat/testing";
+import fastify from "fastify";
 import { coordinator, database, listen } from "./support.js";
 
 test("only an explicit call turns test mode on, and it needs no routines", async (t) => {
@@ -31,6 +34,39 @@ test("only an explicit call turns test mode on, and it needs no routines", async
 
   mode.disable();
   await assert.rejects(client.transaction(work), /no nodes/);
+});
+
+test("in test mode, a run survives a pause in a debugger", async (t) => {
+  t.after(enableTestMode({ forceRetry: true }).disable);
+  let runs = 0;
+  const { value } = await new concordat.Client().transaction(() => delay(5, ++runs), { timeout: 1, deadline: 1 });
+  assert.equal(value, 2);
+});
+
+test("in test mode, a request of a test client joins the run", async (t) => {
+  t.after(enableTestMode().disable);
+  const { pool } = database();
+  const app = fastify();
+  await app.register(plugin, { routes: { "POST /": { incoming: "require" } } });
+  app.post<{ Body: { status: number } }>("/", async ({ body: { status } }, reply) => {
+    await pool.query(status === 404 ? "SELECT 1" : "UPDATE t");
+    return reply.code(status).send(concordat.currentId());
+  });
+
+  const post = (statuses: number[], error?: Error) =>
+    new concordat.Client().transaction(async ({ id }) => {
+      assert.equal((await app.inject({ method: "PUT", url: "/" })).statusCode, 403);
+      for (const status of statuses) {
+        const response = await app.inject({ method: "POST", url: "/", body: { status } });
+        assert.deepEqual([response.statusCode, response.body], [status, id]);
+      }
+      if (error) throw error;
+    });
+
+  await assert.rejects(post([409]), /fail too/);
+  await assert.rejects(post([200, 409], new Error("declined")), { message: "declined" });
+  await post([200, 404]);
+  assert.equal((await app.inject({ method: "POST", url: "/", body: { status: 200 } })).statusCode, 200);
 });
 
 test("a callback keeps the application's own context", async (t) => {

@@ -37,7 +37,10 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 		if !t.mayRetry() {
 			return result, cause.Because(t.adviceToRetry(cause))
 		}
-		if !contexts.Sleep(ctx, t.backoff()) {
+
+		// In test mode, ctx lacks the default deadline. That limits only the retries after the first, which may be forced.
+		testIsOverdue := t.test != nil && t.retries > 0 && time.Since(t.begun) > defaultDeadline
+		if testIsOverdue || !contexts.Sleep(ctx, t.backoff()) {
 			break
 		}
 	}

@@ -4,11 +4,15 @@ import (
 	"cmp"
 	"context"
 	"sync"
+	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
+
+// testTimeout limits a run in test mode, which may be paused in a debugger.
+const testTimeout = time.Hour
 
 // NewTestClient returns a client without a cluster, whose branches are ordinary transactions. Package concordat documents the
 // arguments, as the fields of TestConfig.
@@ -44,8 +48,8 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 		return cluster.Result{ID: t.ID}, false, wire.AlreadyCommitted(t.ID)
 	}
 
-	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: cmp.Or(t.Timeout, defaultTimeout), Serializable: t.isSerializable()}
-	run.LockTimeout = run.Timeout
+	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: testTimeout, Serializable: t.isSerializable()}
+	run.LockTimeout = cmp.Or(t.Timeout, defaultTimeout)
 	r := request.Start(ctx, request.Config{Run: run, Isolation: t.Isolation, Test: true})
 	defer r.Close()
 

@@ -75,7 +75,11 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 		return cluster.Result{}, &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithMaxRetries must not be negative, got %d", t.MaxRetries)}
 	}
 
-	ctx, cancel := contexts.WithDefaultTimeout(ctx, max(defaultDeadline, t.Timeout+cluster.TryTimeout))
+	limit := max(defaultDeadline, t.Timeout+cluster.TryTimeout)
+	if t.test != nil {
+		limit = testTimeout
+	}
+	ctx, cancel := contexts.WithDefaultTimeout(ctx, limit)
 	defer cancel()
 	t.begun = time.Now()
 

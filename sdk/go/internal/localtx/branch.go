@@ -29,6 +29,8 @@ type Scope struct {
 
 	// ManySubtransactions is set when so many local transactions have written in one branch that other sessions suffer.
 	ManySubtransactions atomic.Bool
+	// WriteStatements counts the statements that have looked like writes.
+	WriteStatements atomic.Int64
 }
 
 // Effects is the list of a request's work that the rollback to a savepoint does not undo, such as calls and callbacks.

@@ -198,6 +198,7 @@ func (s *Statement) record() error {
 			}
 		}
 		tx.Wrote, b.Writes.Wrote, b.SentWrite = true, true, true
+		b.scope.WriteStatements.Add(1)
 		tx.countWriter()
 		return nil
 	}

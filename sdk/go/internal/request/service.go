@@ -7,7 +7,6 @@ import (
 	"maps"
 	"net/http"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
@@ -28,9 +27,14 @@ func (c ServiceConfig) takesPart() bool {
 	return c.Default.takesPart() || slices.ContainsFunc(slices.Collect(maps.Values(c.Routes)), Route.takesPart)
 }
 
-// TestMode says whether this process has made a test client. Its services then need no key, and its pools no supported database.
-// That only waives the checks at the start: a real transaction still fails without either.
-var TestMode atomic.Bool
+// Joined is what an adapter needs of a request that takes part in a transaction. Package concordat documents the methods, as
+// those of IncomingRequest.
+type Joined interface {
+	Matched(pattern string)
+	Finish(status int) Answer
+	Withdraw(status int) Answer
+	Close()
+}
 
 // A Service joins the transactions of its callers. It is safe for concurrent use.
 type Service struct {
@@ -86,18 +90,21 @@ func newAnswer(status int, receipts string, err error) *Answer {
 }
 
 // Join verifies the header of a request, and begins to serve it. Package concordat documents the results.
-func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *Incoming, *Answer) {
+func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, Joined, *Answer) {
 	transaction := headers[wire.TransactionName]
 
 	// A context has a run only if it was passed on: by an adapter further out, or by code that calls a handler directly.
 	// Treating the latter as an ordinary request would commit its work alone.
 	if outer := From(ctx); outer != nil && (len(transaction) == 0 || serves(outer, transaction)) {
+		if outer.config.Test {
+			return s.joinTest(ctx, outer, method, path)
+		}
 		return ctx, nil, s.joinAgain(outer, method, path)
 	}
 
 	route := s.router.route(method, path, len(transaction) > 0)
 	if len(transaction) == 0 || route.Incoming == Ignore {
-		if route.Incoming == Require {
+		if route.Incoming == Require && !TestMode.Load() {
 			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no header %s", wire.ErrNoTransaction, wire.TransactionName))
 		}
 		return Ordinary(ctx), nil, nil

@@ -17,7 +17,8 @@ def enable(*, force_retry: bool = False) -> Iterator[Mode]:
 
     A run is then an ordinary transaction in each database, which may be SQLite, or a savepoint in the test's own
     transaction. It commits if the function returns, and then runs its callbacks. Calls carry no header and need no
-    receipts, and a route that requires a transaction answers without one.
+    receipts. A request of the framework's test client joins the run in which it is made. Each block has its own
+    payloads and committed ids. docs/guides/testing.md says how the mode differs from production.
 
     Args:
         force_retry: Roll back the first run of every transaction that may retry, after its function has returned.

@@ -59,8 +59,8 @@ export class Branch implements BranchState {
   modifiedRows = false;
   /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
   mayHaveRead = false;
-  /** A statement of any of its requests has looked like a write. */
-  sawWriteStatement = false;
+  /** How many statements of all its requests have looked like writes. */
+  writeStatements = 0;
   /** A statement of the current request has failed, has written, or has looked like a write. */
   seemsWritten = false;
   /** The current request has set a lock timeout of its own, and so expects that error. */

@@ -60,7 +60,7 @@ export interface BranchState {
   readonly qualifier: string;
   readonly watchedUntil: number;
   readonly modifiedRows: boolean;
-  readonly sawWriteStatement: boolean;
+  readonly writeStatements: number;
   readonly seemsWritten: boolean;
   mayBePrepared: boolean;
 

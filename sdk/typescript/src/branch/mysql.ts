@@ -98,7 +98,7 @@ class MysqlProtocol implements Protocol {
 
   async endIfOnlyRead(mustPrepare: boolean): Promise<boolean> {
     const { branch } = this;
-    if (mustPrepare || branch.sawWriteStatement || (await branch.hasWrittenSince(this.#counters))) return false;
+    if (mustPrepare || branch.writeStatements > 0 || (await branch.hasWrittenSince(this.#counters))) return false;
 
     await this.rollBack();
     return true;

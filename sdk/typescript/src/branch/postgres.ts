@@ -149,7 +149,7 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   /** Returns "" if the branch needs no prepare. */
   #askForReceipt(mustPrepare: boolean): Promise<string> {
     // Only if a statement may have taken an advisory lock does the routine look into pg_locks, which is slow.
-    const mayLock = this.branch.sawWriteStatement || this.#usedSessionLocks;
+    const mayLock = this.branch.writeStatements > 0 || this.#usedSessionLocks;
     return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
   }
 

@@ -124,6 +124,9 @@ export class Transaction<T> {
     }
 
     this.#retries++;
+
+    // The first retry in test mode may be forced, and must not depend on the time spent in a debugger.
+    if (this.client.coordinator.role === "test" && this.#retries === 1) return;
     if (await sleep(Math.random() * Math.min(125 * 2 ** this.#retries, 2000), signal)) return;
 
     this.options.signal?.throwIfAborted();

@@ -12,6 +12,8 @@ import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type
 
 /** How many runs are retried because a proxy may have repeated a call. */
 const MAX_REPEATED_CALLS = 3;
+/** The timeout of a run in test mode, which may be paused in a debugger, in ms. */
+const TEST_TIMEOUT = 3_600_000;
 
 /** What the transactions of one client share. */
 export interface Shared {
@@ -63,7 +65,7 @@ export class Run<T> {
     const request = new Request({
       id: decision.id,
       run: randomName(15),
-      timeout,
+      timeout: coordinator.role === "test" ? TEST_TIMEOUT : timeout,
       lockTimeout: lockTimeout.ms,
       expires: Math.ceil(Date.now() + timeout),
       role: coordinator.role,

@@ -64,7 +64,9 @@ export interface TestMode {
  * them: in a setup file, or in a module that you import before your application.
  *
  * A run is then an ordinary transaction in each database, or a savepoint if the pool's connection is in the test's own
- * transaction. Calls carry no header and need no receipts, so what a service does is not rolled back.
+ * transaction. Calls carry no header and need no receipts, so what a service does is not rolled back. A request of
+ * the framework's test client joins the run in which it is made. The pools must be real ones, of PostgreSQL, MariaDB or
+ * MySQL. docs/guides/testing.md says how the mode differs from production.
  */
 export function enableTestMode({ forceRetry = false }: TestModeOptions = {}): TestMode {
   const previous = testMode.cluster;

@@ -42,7 +42,7 @@ export class Statements {
     const namesReadOnly = hasUnknownSetting || sessionSettings.includes("default_transaction_read_only");
     this.readOnlyMayDiffer ||= traits.has("session") && (!rollbackUndoesSettings || namesReadOnly);
     branch.mayHaveRead ||= !statement.onlyModifiesRows;
-    branch.sawWriteStatement ||= traits.has("write");
+    if (traits.has("write")) branch.writeStatements++;
     if (traits.has("write")) this.writes = "some";
     else if (!statement.isPlainRead) this.noteMayHaveWritten();
     branch.seemsWritten ||= traits.has("write");

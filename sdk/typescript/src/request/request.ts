@@ -358,7 +358,7 @@ export class Request {
     if (this.role !== "service" || this.effects.callbacks.length === 0) return undefined;
 
     const branches = this.#databaseBranches;
-    return branches.find((branch) => branch.sawWriteStatement) ?? branches[0];
+    return branches.find((branch) => branch.writeStatements > 0) ?? branches[0];
   }
 
   /** A cancellation rolls the branches back, after which they would look like ones that only read. */

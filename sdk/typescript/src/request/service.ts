@@ -1,3 +1,4 @@
+import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
 import { duration } from "../support/time.js";
@@ -23,6 +24,7 @@ import type { ServiceOptions } from "./options.js";
 import { Request } from "./request.js";
 import { hasDotSegment, type Route, Routes } from "./route.js";
 import { REFUSALS } from "./serializable.js";
+import { RequestFromTest } from "./test-mode.js";
 
 /** What the library needs to know of an incoming request. */
 export interface RequestHead {
@@ -94,20 +96,14 @@ export class Service {
   receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
     const route = this.#routeOf(head);
     const verified = this.#verify(head, route);
-    if (!verified) return withoutTransaction(route);
+    if (!verified) return withoutTransaction(head, route);
     if ("refusal" in verified) return answered(refusal(verified.refusal));
 
     // The route of an OPTIONS request is not the one that has begun the hold, so it need not take part.
     const withoutHandler = this.#answerItself(verified);
     if (withoutHandler) return withoutHandler.then(answered);
 
-    if (!route.incoming) {
-      const advice =
-        'name it in the option routes with incoming: "accept", or call it as local work if it may commit alone';
-      return answered(
-        refusal(`${head.effectiveMethod ?? head.method} ${head.path} takes no part in transactions; ${advice}`),
-      );
-    }
+    if (!route.incoming) return takesNoPart(head);
     return this.#modeOf(verified) === "holding" ? this.#admit(verified) : this.#join(verified);
   }
 
@@ -242,12 +238,28 @@ export class Service {
   }
 }
 
-function withoutTransaction(route: Route): IncomingRequest {
+function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
+  const advice =
+    'name it in the option routes with incoming: "accept", or call it as local work if it may commit alone';
+  return answered(refusal(`${effectiveMethod} ${path} takes no part in transactions; ${advice}`));
+}
+
+function joinTest(run: Request, head: RequestHead, route: Route): IncomingRequest {
+  if (!route.incoming) return takesNoPart(head);
+
+  const { isolation } = route;
+  if (isolation && (!run.isolation || isStricter(isolation, run.isolation))) run.setIsolation(isolation);
+  return new RequestFromTest(run);
+}
+
+function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
   // A middleware further out has joined this request and hidden its header. The handler would commit alone.
   const outer = current();
   if (outer?.role === "service" && !outer.ended) {
     return answered(reply(500, outer.failures.fail("rollback-only", INSTALLED_TWICE).message));
   }
+
+  if (outer?.role === "test" && !outer.ended && route.incoming !== "ignore") return joinTest(outer, head, route);
 
   // In test mode no call has the header, so such a route could not be tested.
   if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();

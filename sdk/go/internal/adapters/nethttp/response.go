@@ -29,7 +29,7 @@ const (
 // bufferedResponse keeps a response back until the request is prepared.
 type bufferedResponse struct {
 	http.ResponseWriter
-	incoming *request.Incoming
+	incoming request.Joined
 	inner    *http.Request   // that the handler has got
 	ctx      context.Context // of the handler
 	client   context.Context // ends when the client is gone

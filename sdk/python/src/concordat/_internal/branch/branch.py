@@ -325,6 +325,7 @@ class Branch(ABC):
     def executing(self, statement: Statement) -> Iterator[None]:
         """Surround a statement of the application."""
         self._looked_like_write |= "write" in statement.traits
+        self.state.write_statements += "write" in statement.traits
         self.is_writer |= self._looked_like_write
         self._made_query |= not statement.is_dml
         self.changed_session |= "session" in statement.traits

@@ -38,6 +38,7 @@ class RunState:
         self.mutex = threading.RLock()  # never held while waiting
 
         self.has_begun_branch = False
+        self.write_statements = 0  # how many statements have looked like writes
         self.has_many_subtransactions = False
         self.protected_reads: set[str] = set()  # the participants where one has ended
         self.before_vote: list[Callable[[], object]] = []  # called only if the request would succeed

@@ -17,7 +17,15 @@ from ..log import logger
 from ..request.context import current
 from ..request.warnings import MANY_SUBTRANSACTIONS, Warnings
 from ..runtime import MAX_PAUSE, Step, drive
-from ..wire.errors import ClusterError, ConflictError, Error, RollbackOnlyError, RunTimeoutError, SecondCallError, UnknownOutcomeError
+from ..wire.errors import (
+    ClusterError,
+    ConflictError,
+    Error,
+    RollbackOnlyError,
+    RunTimeoutError,
+    SecondCallError,
+    UnknownOutcomeError,
+)
 from ..wire.failure import Failure
 from ..wire.names import participant_of, random_name
 from ..wire.trace import Span
@@ -78,7 +86,7 @@ class Transaction:
             raise
 
     def _disclose_commit(self, error: BaseException) -> None:
-        """If the transaction may have committed, raise UnknownOutcomeError, or make that the cause of a cancellation."""
+        """If the transaction may have committed, raise UnknownOutcomeError, or attach one to a cancellation."""
         commit = self._attempts.requested_commit
         if not commit or isinstance(error, UnknownOutcomeError):
             return
@@ -139,6 +147,11 @@ class Transaction:
                 return await once(id, since)
             except RetryError as retry:
                 error = self._last_error = retry.error
+
+            # The first retry in test mode may be forced, and must not depend on the time spent in a debugger.
+            if self._attempts.in_test_mode and self._attempts.may_retry and not self._attempts.retries:
+                self._attempts.retries += 1
+                continue
 
             pause = random.uniform(0, 0.125 * 2 ** min(self._attempts.retries + 1, 4))
             if not self._attempts.may_retry or time.monotonic() + pause >= self._attempts.deadline:

@@ -18,6 +18,8 @@ from ..wire.signing import TransactionHeader
 from .lock_timeout import Deadlocks, choose_lock_timeout
 from .options import Options
 
+_TEST_TIMEOUT = 3600  # seconds for a run in test mode, which may be paused in a debugger
+
 
 @dataclass(frozen=True)
 class RequestedCommit:
@@ -34,7 +36,7 @@ class Attempts:
     runtime: Runtime
     options: Options
     in_test_mode: bool = False
-    started: float = field(default_factory=time.monotonic)
+    started: float = field(default_factory=lambda: time.monotonic())  # a test may replace that function
     retries: int = 0
     requested_commit: RequestedCommit | None = None  # set before it is sent, and cleared only by a certain rollback
 
@@ -58,6 +60,8 @@ class Run(Request):
     def __init__(self, attempts: Attempts, keys: Sequence[str], deadlocks: Deadlocks, id: str, since: str) -> None:
         options = attempts.options
         timeout = min(options.timeout, attempts.deadline - time.monotonic())
+        if attempts.in_test_mode:
+            timeout = _TEST_TIMEOUT
         self.cut_short = timeout < options.timeout
         if self.cut_short:
             limit = "the deadline: raise the option deadline, or do less"
@@ -66,7 +70,7 @@ class Run(Request):
 
         age = time.monotonic() - attempts.started
         lock_timeout, self.detects_deadlocks = choose_lock_timeout(
-            timeout, age, attempts.may_retry, options.name in deadlocks
+            min(timeout, options.timeout), age, attempts.may_retry, options.name in deadlocks
         )
 
         times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)

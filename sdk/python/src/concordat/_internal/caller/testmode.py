@@ -6,33 +6,38 @@ from ..branch.testmode import OrdinaryBranch
 from ..cluster.client import Cluster, Tries
 from ..cluster.nodes import Json
 from ..request.testmode import Mode
-from ..wire.errors import ClusterError, ConflictError
+from ..wire.errors import AlreadyCommittedError, ClusterError, ConflictError
 from .commit import Committer
 from .options import Outcome, Result
 from .run import Attempts, RetryError, Run
 
 
 class CommitterInTestMode(Committer):
-    """It replaces every call to the cluster. Outcomes are not recorded, so a chosen id is always free."""
+    """It replaces every call to the cluster."""
 
     def __init__(self, mode: Mode, attempts: Attempts) -> None:
         super().__init__(Cluster([]), attempts)
         self._mode = mode
 
     async def get(self, id: str) -> Outcome:
-        raise ClusterError("test mode does not record outcomes", id, {"reason": "NOT_FOUND"})
+        if id not in self._mode._committed_ids:
+            raise ClusterError(f"transaction {id} was not found", id, {"reason": "NOT_FOUND"})
+        return Outcome.COMMIT
 
     async def admit(self) -> tuple[str, str]:
         return "", "0"
 
     async def await_unused(self, id: str) -> None:
-        return None
+        if id in self._mode._committed_ids:
+            raise AlreadyCommittedError(f"another call has committed {id}", id)
 
     async def _release(self, run: Run) -> str | None:
         return None
 
     async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
-        self._mode.payloads += [(branch["participant"], branch["payload"]) for branch in body["branches"]]
+        if id not in self._mode._committed_ids:
+            self._mode._committed_ids.add(id)
+            self._mode.payloads += [(branch["participant"], branch["payload"]) for branch in body["branches"]]
         return {"outcome": "COMMIT"}
 
     async def _commit(self, run: Run) -> Result[None]:
@@ -42,4 +47,7 @@ class CommitterInTestMode(Committer):
         for branch in run.branches:
             assert isinstance(branch, OrdinaryBranch)
             await branch.run(branch.commit)
-        return await super()._commit(run)
+
+        result = await super()._commit(run)
+        self._mode._committed_ids.add(run.id)  # a run without payloads sends no Submit
+        return result

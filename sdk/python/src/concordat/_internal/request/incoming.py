@@ -262,6 +262,44 @@ class IncomingRequest:
         logger.warning("transaction %s: the outcome is still unknown, so its callbacks are dropped", request.id)
 
 
+class RequestFromTest(IncomingRequest):
+    """A request that a test client makes inside a run in test mode. Its handler works in that run itself (L13)."""
+
+    receipts = "none"
+
+    def __init__(self, run: Request) -> None:
+        self._request = run
+        self._changes_before = self._count_changes()
+        self._exception = None
+        self._older_exception = sys.exc_info()[1]
+        run.storage[IncomingRequest] = self
+
+    def _count_changes(self) -> int:
+        return self._request.state.write_statements + len(self._request.callbacks())
+
+    @contextmanager
+    def context(self) -> Iterator[None]:
+        with Bound(self._request):
+            yield
+
+    def cancel(self) -> None:
+        """The run belongs to the test, and outlives the request."""
+
+    def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
+        state = self._request.state
+        has_failed = status is None or status >= 400 or self._exception is not None
+        if has_failed and self._count_changes() > self._changes_before:
+            problem = (
+                "a request failed after a write or a callback, and test mode cannot undo one request alone: "
+                "let the transaction function fail too, or run this test against 'concordat dev'"
+            )
+            state.before_vote.append(lambda: state.forbid(problem))
+        return text_reply(500, "the handler has failed") if status is None else None
+
+    async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
+        return self.end(status, headers)
+
+
 def current_incoming() -> IncomingRequest | None:
     request = current()
     return request.storage.get(IncomingRequest) if request else None

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
+from ..branch.isolation import strictest
 from ..hold.holder import Holder
 from ..runtime import Asyncio, Runtime, Threads, drive, resolve
 from ..wire.failure import INDEPENDENT_CALLS, lost_hold
@@ -25,7 +26,8 @@ from ..wire.signing import KEYS_VARIABLE, TRANSACTION_HEADER, Signature, Transac
 from ..wire.trace import Span
 from . import testmode
 from .arrival import Arrival
-from .incoming import IncomingRequest, current_incoming
+from .context import current
+from .incoming import IncomingRequest, RequestFromTest, current_incoming
 from .request import Request
 from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
 from .serializable import INDEPENDENT_REFUSAL
@@ -40,12 +42,24 @@ _ordinals = itertools.count()
 def _outer_request() -> IncomingRequest | None:
     """Return the request that a middleware further out is serving. One that has ended is only a leaked context."""
     outer = current_incoming()
-    return outer if outer and not outer._request.state.ended else None
+    return outer if outer and not outer._request.state.ended and not outer._request.in_test_mode else None
 
 
 def _installed_twice(outer: IncomingRequest) -> Reply:
     problem = "the Concordat middleware is installed twice: remove the inner one, and name its routes in the outer one"
     return text_reply(500, str(outer._request.state.forbid(problem)))
+
+
+def _takes_no_part(method: str, path: str) -> str:
+    return (
+        f"{method} {normalize(path)} takes no part in transactions: name it in the option routes with "
+        "incoming='accept', or call it as local work if it may commit alone"
+    )
+
+
+def _join_test(run: Request, route: RouteEntry) -> IncomingRequest | Reply:
+    run.state.isolation = strictest(run.state.isolation, route.options.get("isolation"))
+    return RequestFromTest(run)
 
 
 class Service:
@@ -156,12 +170,16 @@ class Service:
         finally:
             self._stopping = False  # a test may start the application again
 
-    def _ordinary(self, method: str, path: str) -> Reply | None:
+    def _ordinary(self, method: str, path: str) -> IncomingRequest | Reply | None:
         # A bridge from ASGI to WSGI passes on the context, but not the hidden header. The handler would commit alone.
         if outer := _outer_request():
             return _installed_twice(outer)
 
-        if self._route(method, path).incoming == "require" and not testmode.active:
+        route, run = self._route(method, path), current()
+        if run and run.in_test_mode and not run.state.ended and route.incoming != "ignore":
+            return _join_test(run, route) if route.incoming else text_reply(403, _takes_no_part(method, path))
+
+        if route.incoming == "require" and not testmode.active:
             return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
         return None
 
@@ -202,10 +220,7 @@ class Service:
                 "segments '.' and '..'"
             )
         if not route.incoming and not header.end:  # the hold's route may accept only POST
-            raise ValueError(
-                f"{method} {normalize(path)} takes no part in transactions: name it in the option routes with "
-                "incoming='accept', or call it as local work if it may commit alone"
-            )
+            raise ValueError(_takes_no_part(method, path))
 
         timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout)
         return replace(header, timeout_ms=milliseconds(timeout)), signature

@@ -13,6 +13,7 @@ class Mode:
     force_retry: bool
     payloads: list[tuple[str, Any]] = field(default_factory=list)
     """The participant and the payload of each submitted branch that has committed, in order."""
+    _committed_ids: set[str] = field(default_factory=set, init=False, repr=False)
 
 
 # This is no context variable, because a test client may run the application in another thread.

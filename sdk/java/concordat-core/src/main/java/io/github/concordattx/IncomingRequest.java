@@ -1,6 +1,6 @@
 package io.github.concordattx;
 
-import io.github.concordattx.internal.request.Incoming;
+import io.github.concordattx.internal.request.Joined;
 import io.github.concordattx.internal.wire.ServiceReply;
 
 /**
@@ -11,7 +11,7 @@ import io.github.concordattx.internal.wire.ServiceReply;
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
 public final class IncomingRequest {
-    private final Incoming incoming;
+    private final Joined incoming;
 
     /**
      * What the adapter must send.
@@ -23,7 +23,7 @@ public final class IncomingRequest {
      */
     public record Reply(String receipts, int status, String text) {}
 
-    IncomingRequest(Incoming incoming) {
+    IncomingRequest(Joined incoming) {
         this.incoming = incoming;
     }
 

@@ -2,7 +2,7 @@ package io.github.concordattx;
 
 import io.github.concordattx.internal.hold.Holder;
 import io.github.concordattx.internal.request.Admission;
-import io.github.concordattx.internal.request.Incoming;
+import io.github.concordattx.internal.request.Joined;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Ticket;
 import java.time.Duration;
@@ -20,12 +20,12 @@ public final class Service {
 
     private Service(Builder builder) {
         Keys keys = (builder.keys != null ? builder.keys : SigningKeys.fromEnvironment()).keys;
-        if (builder.requireKey && keys.isEmpty()) {
+        if (builder.requireKey && !builder.testMode && keys.isEmpty()) {
             throw new IllegalStateException(
                     "this service has no signing key, so it would refuse every transaction. Set "
                             + Keys.VARIABLE
                             + " (in Spring also concordat.signing-keys) as in its callers. A test can use"
-                            + " @ConcordatTestMode in Spring, and otherwise Service.Builder.requireKey(false)");
+                            + " @ConcordatTestMode in Spring, and otherwise Service.Builder.testMode(true)");
         }
 
         Holder holder = new Holder(builder.name, builder.maxHolds, builder.threads);
@@ -34,7 +34,7 @@ public final class Service {
         if (isMeantToHold && obstacle.isPresent()) {
             throw new IllegalStateException(Holder.cannotHold(obstacle.get()) + ". Or remove max holds");
         }
-        admission = new Admission(keys, builder.tracing, holder);
+        admission = new Admission(keys, builder.tracing, holder, builder.testMode);
     }
 
     public static Builder builder() {
@@ -80,7 +80,7 @@ public final class Service {
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         try {
-            Incoming incoming = admission.join(route, method, path, headers);
+            Joined incoming = admission.join(route, method, path, headers);
             return incoming == null ? null : new IncomingRequest(incoming);
         } catch (Admission.Answered e) {
             throw new Answered(IncomingRequest.toPublic(e.response));
@@ -127,6 +127,7 @@ public final class Service {
         private Integer maxHolds;
         private int threads = 200;
         private boolean requireKey = true;
+        private boolean testMode;
 
         private Builder() {}
 
@@ -137,11 +138,20 @@ public final class Service {
         }
 
         /**
-         * Sets whether {@link #build} fails without a signing key, as it does by default. Turn that off in a test, or if no
+         * Sets whether {@link #build} fails without a signing key, as it does by default. Turn that off if no
          * route takes part. A service without a key refuses every transaction, and serves all other requests.
          */
         public Builder requireKey(boolean on) {
             requireKey = on;
+            return this;
+        }
+
+        /**
+         * Sets whether the service is tested in {@link TestMode}. It then needs no key, and a route that requires a
+         * transaction also serves requests without one. The default is false.
+         */
+        public Builder testMode(boolean on) {
+            testMode = on;
             return this;
         }
 

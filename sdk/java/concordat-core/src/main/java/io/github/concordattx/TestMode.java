@@ -10,6 +10,9 @@ import java.util.concurrent.CopyOnWriteArrayList;
  * <p>A run is an ordinary transaction in each wrapped data source, or a savepoint if the test has a transaction open on
  * the connection. Calls carry no header and need no receipts, so they can go to mocks. <b>Nothing is atomic across
  * databases or services</b>, so never use it in production.
+ *
+ * <p>A request of a test client such as MockMvc joins the run in which it is made. docs/guides/testing.md says how the
+ * mode differs from production.
  */
 public final class TestMode {
     /** A payload of a committed transaction. */

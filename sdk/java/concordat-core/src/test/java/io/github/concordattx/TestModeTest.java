@@ -4,9 +4,11 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.support.Timers;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -57,6 +59,54 @@ class TestModeTest {
         assertThat(events).containsExactly("run", "run", "commit", "once");
         assertThat(rows()).containsExactly("1");
         assertThat(mode.payloads()).containsExactly(new TestMode.Payload("kv", "{\"n\":[1.50,null,\"a\"]}"));
+    }
+
+    @Test
+    void aRunSurvivesAPauseInADebugger() throws SQLException {
+        mode.forceRetry(true);
+        transaction.timeout(Duration.ofMillis(1)).deadline(Duration.ofMillis(1)).run(() -> {
+            Timers.sleep(5);
+            execute("INSERT INTO t VALUES (1)");
+        });
+        assertThat(rows()).containsExactly("1");
+    }
+
+    @Test
+    void aConflictIsRetried() {
+        List<String> runs = new ArrayList<>();
+        assertThatThrownBy(() -> transaction.maxRetries(1).run(() -> {
+                    runs.add("run");
+                    throw new ConcordatException.Conflict("id", "a deadlock", "", null);
+                }))
+                .isInstanceOf(ConcordatException.Conflict.class);
+        assertThat(runs).hasSize(2);
+    }
+
+    @Test
+    void aRequestOfATestClientJoinsTheRun() throws Exception {
+        assertThatThrownBy(() -> transaction.run(() -> post(409))).hasMessageContaining("fail too");
+        assertThatThrownBy(() -> transaction.run(() -> {
+                    post(200, 409);
+                    throw new IllegalStateException("declined");
+                }))
+                .hasMessage("declined");
+        transaction.run(() -> post(200, 404));
+        assertThat(rows()).containsExactly("1");
+
+        assertThatThrownBy(() -> transaction.run(() -> join(null))).hasMessageContaining("takes no part");
+        assertThat(join(Route.ACCEPT.withIncoming(Route.Incoming.REQUIRE))).isNull();
+    }
+
+    private static IncomingRequest join(Route route) throws Service.Answered {
+        return Service.builder().testMode(true).build().join(route, "POST", "/", name -> List.of());
+    }
+
+    private void post(int... statuses) throws Exception {
+        for (int status : statuses) {
+            IncomingRequest request = join(Route.ACCEPT);
+            request.run(() -> execute(status == 404 ? "SELECT 1" : "INSERT INTO t VALUES (1)"));
+            request.finish(status);
+        }
     }
 
     @Test

@@ -307,6 +307,16 @@ class ConcordatAutoConfigurationTest {
     }
 
     @Test
+    void testModeNeedsTheStarter() {
+        ApplicationContextRunner turnedOff =
+                runner.withUserConfiguration(TestModeConfiguration.class).withPropertyValues("concordat.enabled=false");
+        turnedOff.run(context -> assertThat(context).getFailure().hasMessageContaining("concordat.enabled=true"));
+        turnedOff
+                .withPropertyValues("concordat.enabled=true")
+                .run(context -> assertThat(context).hasNotFailed());
+    }
+
+    @Test
     void theStarterCanBeTurnedOff() {
         runner.withBean(Pool.class)
                 .withPropertyValues("concordat.enabled=false")

@@ -16,6 +16,7 @@ import java.sql.Statement;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 
@@ -59,7 +60,7 @@ public final class Branch {
     /** The application has set a lock timeout itself, and so expects its errors. */
     private boolean ownLockTimeout;
 
-    private volatile boolean lookedLikeWrite;
+    private final AtomicInteger writeStatements = new AtomicInteger();
     /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
     private boolean mayHaveQueried;
     /** What the request that began the branch has declared. */
@@ -110,7 +111,12 @@ public final class Branch {
     }
 
     public boolean looksLikeWriter() {
-        return lookedLikeWrite;
+        return writeStatements() > 0;
+    }
+
+    /** Returns how many statements have looked like writes. */
+    public int writeStatements() {
+        return writeStatements.get();
     }
 
     public boolean beganInThisRequest() {
@@ -282,7 +288,9 @@ public final class Branch {
 
     /** Precedes each statement of the application, before its local transaction takes its turn. */
     public void beforeStatement(SqlText text) {
-        lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+        if (text.has(SqlText.Trait.WRITE)) {
+            writeStatements.incrementAndGet();
+        }
         mayHaveQueried |= !text.onlyChangesRows();
     }
 
@@ -410,7 +418,7 @@ public final class Branch {
             successor.initialAutoCommit = initialAutoCommit;
             successor.isolation = isolation;
             successor.connectionIsolation = connectionIsolation;
-            successor.lookedLikeWrite = lookedLikeWrite;
+            successor.writeStatements.set(writeStatements());
             successor.mayHaveQueried = mayHaveQueried;
             successor.independent = independent;
             successor.begun = true;

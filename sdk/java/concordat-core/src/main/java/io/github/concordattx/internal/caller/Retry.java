@@ -123,7 +123,7 @@ final class Retry {
     }
 
     /** Sleeps before the nth retry, and returns whether there is time left for it. */
-    private static boolean backOff(int retry, long deadline) {
+    static boolean backOff(int retry, long deadline) {
         long pause = ThreadLocalRandom.current().nextLong(125L << Math.min(retry, 4));
         Timers.sleep(Math.min(pause, deadline - Timers.now()));
         return Timers.now() < deadline;

@@ -6,6 +6,7 @@ import io.github.concordattx.Result;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Names;
@@ -20,6 +21,9 @@ import java.util.function.BiConsumer;
 
 /** Decides the transactions of the test mode, in this process. */
 public final class TestModeCoordinator implements Coordinator {
+    /** The timeout of a run in milliseconds. A test may be paused in a debugger. */
+    private static final long TIMEOUT = 3_600_000;
+
     private final Set<String> committed = ConcurrentHashMap.newKeySet();
     private volatile boolean forceRetry;
     /** Gets the participant and the JSON text of each payload that commits. */
@@ -44,16 +48,26 @@ public final class TestModeCoordinator implements Coordinator {
         if (options.id() != null && committed.contains(options.id())) {
             throw new ConcordatException.AlreadyCommitted(options.id());
         }
-        if (forceRetry
-                && options.maxRetries() > 0
-                && FrameworkHooks.obstacleToRetry().isEmpty()) {
-            run(options, function, false);
+
+        long deadline = Timers.now() + options.deadline();
+        int maxRetries = FrameworkHooks.obstacleToRetry().isEmpty() ? options.maxRetries() : 0;
+        for (int retries = 0; ; retries++) {
+            boolean forcesRetry = forceRetry && retries == 0 && maxRetries > 0;
+            try {
+                Result<T> result = run(options, function, !forcesRetry);
+                if (!forcesRetry) {
+                    return result;
+                }
+            } catch (ConcordatException.Conflict e) {
+                if (retries >= maxRetries || !Retry.backOff(retries + 1, deadline)) {
+                    throw e;
+                }
+            }
         }
-        return run(options, function, true);
     }
 
     private <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, boolean commit) throws E {
-        Terms terms = Terms.ofNewRun(id(options), options.timeout(), options.timeout(), options.isSerializable());
+        Terms terms = Terms.ofNewRun(id(options), TIMEOUT, options.timeout(), options.isSerializable());
         Request request = new Request(
                 RunState.Role.TEST,
                 terms,

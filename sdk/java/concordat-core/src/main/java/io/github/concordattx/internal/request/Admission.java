@@ -42,13 +42,15 @@ public final class Admission {
     private final Keys keys;
     private final Tracing tracing;
     private final Holder holder;
+    private final boolean testMode;
     /** The methods and patterns of the routes for which a warning was logged, each with that warning. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
-    public Admission(Keys keys, Tracing tracing, Holder holder) {
+    public Admission(Keys keys, Tracing tracing, Holder holder, boolean testMode) {
         this.keys = keys;
         this.tracing = tracing;
         this.holder = holder;
+        this.testMode = testMode;
     }
 
     /** The library has answered a request itself, and the handler must not run. */
@@ -62,7 +64,7 @@ public final class Admission {
         }
     }
 
-    public Incoming join(Route route, String method, String path, Transport.Headers headers) throws Answered {
+    public Joined join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
         if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
             throw refuse("routers disagree about the path " + path
@@ -71,7 +73,12 @@ public final class Admission {
 
         if (!hasHeader || ignores(route)) {
             checkNotNested();
-            if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
+            Request testRun = openRequest(RunState.Role.TEST);
+            if (testRun != null && !ignores(route)) {
+                return joinTest(testRun, route, method, path);
+            }
+
+            if (route != null && route.incoming() == Route.Incoming.REQUIRE && !testMode) {
                 String problem = "this route requires a transaction: call it from a transaction function, with a"
                         + " client that sends the header " + SignedHeader.HEADER;
                 throw new Answered(new ServiceReply(null, 400, problem));
@@ -81,10 +88,7 @@ public final class Admission {
 
         endHold(route, method, headers);
         if (route == null) {
-            throw refuse(method + " " + path
-                    + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
-                    + " (without Spring, in the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc),"
-                    + " or call it as local work if it may commit alone");
+            throw takesNoPart(method, path);
         }
 
         Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
@@ -126,14 +130,35 @@ public final class Admission {
 
     /** If an adapter further out has joined this request and hidden its header, the handler would commit alone. */
     private static void checkNotNested() throws Answered {
-        Context context = Context.current();
-        Request outer = context == null ? null : context.request();
-
-        if (outer != null && outer.run.role == RunState.Role.SERVICE && !outer.run.hasEnded()) {
+        Request outer = openRequest(RunState.Role.SERVICE);
+        if (outer != null) {
             String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
             outer.run.failUnlessFailed(problem, null);
             throw new Answered(new ServiceReply(null, 500, problem));
         }
+    }
+
+    /** Returns the request that this thread works for, or null unless it has this role and has not ended. */
+    private static Request openRequest(RunState.Role role) {
+        Context context = Context.current();
+        Request request = context == null ? null : context.request();
+        return request != null && request.run.role == role && !request.run.hasEnded() ? request : null;
+    }
+
+    private static Joined joinTest(Request testRun, Route route, String method, String path) throws Answered {
+        if (route == null) {
+            throw takesNoPart(method, path);
+        }
+
+        testRun.branches.options.requireIsolation(route.isolation());
+        return new RequestFromTest(testRun);
+    }
+
+    private static Answered takesNoPart(String method, String path) {
+        return refuse(method + " " + path
+                + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
+                + " (without Spring, in the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc),"
+                + " or call it as local work if it may commit alone");
     }
 
     private static boolean ignores(Route route) {

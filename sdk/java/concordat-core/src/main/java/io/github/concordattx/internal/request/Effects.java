@@ -101,6 +101,12 @@ public final class Effects {
         return callbacks.stream().anyMatch(Callback::isWanted);
     }
 
+    synchronized int countCommitCallbacks() {
+        return (int) callbacks.stream()
+                .filter(callback -> callback.trigger == Trigger.COMMIT && callback.isWanted())
+                .count();
+    }
+
     public synchronized Map<String, String> payloads() {
         return new LinkedHashMap<>(payloads);
     }

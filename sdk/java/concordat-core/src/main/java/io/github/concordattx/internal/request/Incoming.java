@@ -23,7 +23,7 @@ import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /** A request that a service has admitted. It runs the handler, and then prepares, holds or rolls back its work. */
-public final class Incoming {
+public final class Incoming implements Joined {
     final Request request;
     private final SignedHeader header;
     private final Runnable onNoWork;
@@ -38,6 +38,7 @@ public final class Incoming {
         this.holder = holder;
     }
 
+    @Override
     public <E extends Throwable> void run(Action<E> handler) throws E {
         try {
             request.sender.trace.span().call(() -> {
@@ -50,6 +51,7 @@ public final class Incoming {
         }
     }
 
+    @Override
     public void matched(String routePattern) {
         pattern = Objects.requireNonNull(routePattern, "routePattern");
     }
@@ -58,10 +60,12 @@ public final class Incoming {
         return pattern;
     }
 
+    @Override
     public void handlerFailed(Throwable error) {
         handlerError = Objects.requireNonNull(error, "error");
     }
 
+    @Override
     public ServiceReply finish(int status) {
         boolean succeeded = status > 0 && status < 400;
         return conclude(status, () -> {

@@ -33,7 +33,8 @@ public final class ServiceConfiguration {
         ConcordatProperties.Service options = properties.service();
         Service.Builder service = Service.builder()
                 .signingKeys(properties.keys())
-                .requireKey(properties.acceptsTransactions() && !TestModeConfiguration.isOn(beans) && !isTrainingRun())
+                .requireKey(properties.acceptsTransactions() && !isTrainingRun())
+                .testMode(TestModeConfiguration.isOn(beans))
                 .tracing(tracing)
                 .name(StringUtils.hasText(options.name()) ? options.name() : applicationName(environment))
                 .threads(

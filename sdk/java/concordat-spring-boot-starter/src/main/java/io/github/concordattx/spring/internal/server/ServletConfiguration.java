@@ -5,6 +5,7 @@ import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import io.github.concordattx.servlet.ConcordatFilter;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.TestModeConfiguration;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.Filter;
 import jakarta.servlet.ServletException;
@@ -14,6 +15,7 @@ import java.io.IOException;
 import java.util.List;
 import java.util.function.Function;
 import java.util.stream.Stream;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
@@ -98,8 +100,14 @@ public final class ServletConfiguration {
 
     /** Sessions, authentication and error pages take no part, and a strict data source must not refuse them. */
     @Bean
-    FilterRegistrationBean<Filter> concordatLocalWorkFilter() {
+    FilterRegistrationBean<Filter> concordatLocalWorkFilter(ListableBeanFactory beans) {
+        boolean testMode = TestModeConfiguration.isOn(beans);
         FilterRegistrationBean<Filter> registration = new FilterRegistrationBean<>((request, response, chain) -> {
+            if (testMode && Concordat.isActive()) { // ConcordatFilter must see the run in which MockMvc is called.
+                chain.doFilter(request, response);
+                return;
+            }
+
             try {
                 Concordat.local(() -> chain.doFilter(request, response));
             } catch (IOException | ServletException | RuntimeException e) {

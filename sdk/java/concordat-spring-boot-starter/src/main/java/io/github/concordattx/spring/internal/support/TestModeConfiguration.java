@@ -5,6 +5,7 @@ import io.github.concordattx.TestMode;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
+import org.springframework.core.env.Environment;
 
 /** The beans of {@code ConcordatTestMode}. It is no {@code @Configuration}, so that no component scan finds it. */
 public final class TestModeConfiguration {
@@ -14,7 +15,12 @@ public final class TestModeConfiguration {
     }
 
     @Bean
-    TestMode concordatTestMode() {
+    TestMode concordatTestMode(Environment environment) {
+        if (!environment.getProperty("concordat.enabled", Boolean.class, true)) {
+            throw new IllegalStateException(
+                    "this test has @ConcordatTestMode, but concordat.enabled is false, so it would"
+                            + " run without transactions. Set concordat.enabled=true in its @TestPropertySource");
+        }
         return new TestMode();
     }
 

@@ -1,0 +1,56 @@
+package request
+
+import (
+	"context"
+	"net/http"
+	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// TestMode says whether this process has made a test client. Its services then need no key, its pools no supported database,
+// and its routes no transaction. A real transaction still fails without a key or a supported database.
+var TestMode atomic.Bool
+
+// joinTest is Join for a request that a test makes inside a run in test mode. The handler works in that run itself (L13).
+func (s *Service) joinTest(ctx context.Context, run *Request, method, path string) (context.Context, Joined, *Answer) {
+	route := s.router.route(method, path, true)
+	switch {
+	case route.Incoming == Ignore:
+		return Ordinary(ctx), nil, nil
+	case !route.takesPart():
+		return ctx, nil, refusal(route.whyNot(method, path))
+	}
+
+	if err := run.Branches.RaiseIsolation(branch.LevelName(route.Isolation)); err != nil {
+		return ctx, nil, newAnswer(0, "", err)
+	}
+	return ctx, &requestFromTest{run, countChanges(run)}, nil
+}
+
+// requestFromTest has nothing to prepare. It only keeps the work of a failed handler from committing.
+type requestFromTest struct {
+	run           *Request
+	changesBefore int
+}
+
+func countChanges(r *Request) int { return int(r.scope.WriteStatements.Load()) + r.Effects.Count() }
+
+func (in *requestFromTest) Finish(status int) Answer {
+	if status >= http.StatusBadRequest {
+		return in.Withdraw(status)
+	}
+	return Answer{Status: status, Receipts: "none"}
+}
+
+func (in *requestFromTest) Withdraw(status int) Answer {
+	if countChanges(in.run) > in.changesBefore {
+		in.run.Failures.ForbidSuccess(wire.RollbackOnly("a request failed after a write or a callback, and test mode cannot undo one request alone; "+
+			"let the transaction function fail too, or run this test against 'concordat dev'", nil))
+	}
+	return Answer{Status: status, Receipts: "none"}
+}
+
+func (*requestFromTest) Matched(string) {}
+func (*requestFromTest) Close()         {}

@@ -1,0 +1,53 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.Action;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.wire.ServiceReply;
+
+/** A request that a test client makes inside a run in test mode. Its handler works in that run itself (L13). */
+final class RequestFromTest implements Joined {
+    private final Request request;
+    private final int changesBefore;
+    private volatile boolean handlerFailed;
+
+    RequestFromTest(Request request) {
+        this.request = request;
+        changesBefore = countChanges();
+    }
+
+    private int countChanges() {
+        int writes = request.branches.all().stream()
+                .mapToInt(Branch::writeStatements)
+                .sum();
+        return writes + request.effects.countCommitCallbacks();
+    }
+
+    @Override
+    public <E extends Throwable> void run(Action<E> handler) throws E {
+        try {
+            Context.run(Context.of(request), handler);
+        } catch (Throwable e) {
+            handlerFailed(e);
+            throw e;
+        }
+    }
+
+    @Override
+    public void matched(String routePattern) {}
+
+    @Override
+    public void handlerFailed(Throwable error) {
+        handlerFailed = true;
+    }
+
+    @Override
+    public ServiceReply finish(int status) {
+        boolean succeeded = status > 0 && status < 400 && !handlerFailed;
+        if (!succeeded && countChanges() > changesBefore) {
+            request.run.forbidSuccess(
+                    "a request failed after a write or a callback, and test mode cannot undo one request alone;"
+                            + " let the transaction function fail too, or run this test against 'concordat dev'");
+        }
+        return new ServiceReply("none", status, null);
+    }
+}

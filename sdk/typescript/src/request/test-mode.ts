@@ -1,0 +1,41 @@
+import { enter } from "../support/storage.js";
+import type { IncomingRequest } from "./incoming.js";
+import type { Request } from "./request.js";
+
+/** A request that a test client makes inside a run in test mode. Its handler works in that run itself (L13). */
+export class RequestFromTest implements IncomingRequest {
+  readonly joined = true;
+  readonly #changesBefore: number;
+
+  constructor(private readonly request: Request) {
+    this.#changesBefore = this.#countChanges();
+  }
+
+  #countChanges(): number {
+    const { branches, effects } = this.request;
+    const writes = [...branches.values()].reduce((sum, { branch }) => sum + branch.writeStatements, 0);
+    return writes + effects.callbacks.length;
+  }
+
+  run<T>(work: () => T): T {
+    return enter(this.request, work);
+  }
+
+  fail(): void {
+    if (this.#countChanges() <= this.#changesBefore) return;
+
+    this.request.failures.forbidSuccess(
+      "a request failed after a write or a callback, and test mode cannot undo one request alone; " +
+        "let the transaction function fail too, or run this test against 'concordat dev'",
+    );
+  }
+
+  cancel(): void {
+    this.fail();
+  }
+
+  async finish(status: number) {
+    if (status >= 400) this.fail();
+    return { headers: {} };
+  }
+}
