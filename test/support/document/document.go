@@ -9,6 +9,7 @@
 package document
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"os"
@@ -44,15 +45,21 @@ type Block struct {
 // Commands returns a step that no page shows. It must succeed.
 func Commands(text string) Block { return Block{Commands: text, status: "0"} }
 
-// Blocks returns the marked blocks of pages, which are paths from root. replace lists old, new pairs to substitute in
-// the commands and files, one after the other. Each must occur.
+// Blocks returns the marked blocks of pages, which are paths from root; "PATH: HEADING" is only that section.
+// replace lists old, new pairs to substitute in the commands and files, one after the other. Each must occur.
 func Blocks(t testing.TB, root string, replace []string, pages ...string) (blocks []Block) {
 	t.Helper()
 	for _, page := range pages {
-		text, err := os.ReadFile(filepath.Join(root, page))
+		path, heading, isSection := strings.Cut(page, ": ")
+		text, err := os.ReadFile(filepath.Join(root, path))
 		if err != nil {
 			t.Fatal(err)
 		}
+		if isSection {
+			_, text, _ = bytes.Cut(text, []byte("## "+heading+"\n"))
+			text, _, _ = bytes.Cut(text, []byte("\n##"))
+		}
+
 		found := marked.FindAllStringSubmatch(string(text), -1)
 		if len(found) == 0 || len(found) != strings.Count(string(text), "<!-- quickstart") {
 			t.Fatalf("%s has no marked block, or a malformed one", page)
