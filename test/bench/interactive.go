@@ -193,8 +193,11 @@ func inBoth(ctx context.Context, pools [2]*sql.DB, query string) (values [2]int6
 type step func(ctx context.Context, account uint64) error
 
 // serve starts an HTTP service that does work, and returns a call of it.
-func (b *bench) serve(work step) step {
-	allRoutes := must(concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Accept}}))
+func (b *bench) serve(work step) step { return b.serveAt(sql.LevelDefault, work) }
+
+// serveAt is serve for a service that declares an isolation level.
+func (b *bench) serveAt(level sql.IsolationLevel, work step) step {
+	allRoutes := must(concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Accept, Isolation: level}}))
 	service := httptest.NewServer(allRoutes.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		account, err := strconv.ParseUint(r.URL.RawQuery, 10, 64)
 		if err == nil {

@@ -64,6 +64,7 @@ var parts = []part{
 	}},
 	{"retention", "## Retention and restart\n", []experiment{{"retention", retention, false}}}, // only by name
 	{"serializable", "## Serializable transactions\n", []experiment{
+		{"serializable-checkouts", checkoutCost, false},
 		{"serializable-postgres", func(ctx context.Context, b *bench) { db := b.postgres(); serializableCost(ctx, b, db, db) }, false},
 		{"serializable-mariadb", func(ctx context.Context, b *bench) { serializableCost(ctx, b, b.postgres(), b.mariaDB(ctx)) }, false},
 	}},

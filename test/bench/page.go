@@ -72,6 +72,7 @@ func (r *results) quotients() []quotient {
 			list = append(list, quotient{"serializable / without validation, " + among(db, rows), r.toUnvalidated(among(db, rows), commitRate)})
 		}
 	}
+	list = append(list, quotient{"serializable / without validation, " + checkouts, r.toUnvalidated(checkouts, commitRate)})
 
 	for _, l := range balancings {
 		held := threeCalls + l.String()

@@ -20,10 +20,17 @@ const (
 	// scan a small table without its index, and then every transaction would conflict with every other.
 	manyRows, fewRows = 10_000, 12
 
+	// With many conflicts, rounds are so many times as long: each begins with no caller in its backoff, and must outlast that.
+	contendedRounds = 3
+
 	// The systems of serializableCost.
 	unvalidated, validated = "SERIALIZABLE without validation", "serializable across databases"
 
 	abortShare = "% of runs retried"
+
+	// The condition of checkoutCost, and how long each of its transactions waits after the payment.
+	checkouts    = "checkouts on postgres"
+	checkoutWait = 100 * time.Millisecond
 )
 
 // among is the condition of a measurement whose second database is on the named server.
@@ -48,21 +55,43 @@ func serializableCost(ctx context.Context, b *bench, first, second *server) {
 	l := b.startSerializableLedgers(ctx, [2]*server{first, second})
 
 	for _, rows := range []int{manyRows, fewRows} {
-		systems := []*system{l.transfers(unvalidated, rows), l.transfers(validated, rows, concordat.WithIsolation(sql.LevelSerializable))}
-		for _, s := range systems {
-			b.warmUp(ctx, s, serializableCallers, b.Duration)
-		}
-
 		length := b.Duration
 		if rows == fewRows {
-			length *= 3 // a round begins with no caller in its backoff, and must be long beside that
+			length *= contendedRounds
 		}
-		for range b.Rounds {
-			for _, s := range systems {
-				l.measureRound(ctx, s, among(second.name, rows), length)
-			}
-			slices.Reverse(systems)
+		l.compare(ctx, among(second.name, rows), length, l.checkBalances,
+			l.transfers(unvalidated, rows), l.transfers(validated, rows, concordat.WithIsolation(sql.LevelSerializable)))
+	}
+}
+
+// checkoutCost is like serializableCost for a load with inserts and a service. Its transactions share no row, but new
+// orders share the last page of their index, and PostgreSQL tracks the reads of an index by page.
+func checkoutCost(ctx context.Context, b *bench) {
+	db := b.postgres()
+	l := b.startSerializableLedgers(ctx, [2]*server{db, db})
+	must(l.pools[0].ExecContext(ctx, `CREATE TABLE orders (id serial PRIMARY KEY, payments int NOT NULL DEFAULT 0);
+		INSERT INTO orders (payments) SELECT 0 FROM generate_series(1, 100000); ANALYZE orders`))
+
+	pay := b.serveAt(sql.LevelSerializable, func(ctx context.Context, order uint64) error {
+		_, err := l.wrapped[0].ExecContext(ctx, "UPDATE orders SET payments = payments + 1 WHERE id = $1", order)
+		return err
+	})
+	l.compare(ctx, checkouts, contendedRounds*b.Duration, l.checkPayments,
+		l.checkouts(unvalidated, pay), l.checkouts(validated, pay, concordat.WithIsolation(sql.LevelSerializable)))
+}
+
+// compare measures the systems in turns, and checks the data after each round.
+func (l *serializableLedgers) compare(ctx context.Context, condition string, length time.Duration, checkData func(context.Context), systems ...*system) {
+	for _, s := range systems {
+		l.warmUp(ctx, s, serializableCallers, l.Duration)
+	}
+
+	for range l.Rounds {
+		for _, s := range systems {
+			l.measureRound(ctx, s, condition, length)
+			checkData(ctx)
 		}
+		slices.Reverse(systems)
 	}
 }
 
@@ -123,7 +152,60 @@ func (l *serializableLedgers) readAndChange(ctx context.Context, i, read, change
 	return tx.Commit()
 }
 
-// measureRound adds the figures of one round to the results, and checks the balances. The throughput and the gap are those
+// checkouts returns a system that inserts an order locally. A transaction then pays it, and waits as if for another service.
+func (l *serializableLedgers) checkouts(name string, pay step, options ...concordat.Option) *system {
+	options = append(options, concordat.WithName(name))
+
+	s := l.cluster.system(name, nil, l.processes, nil)
+	s.do = func(ctx context.Context, _ int, _ uint64) error {
+		order, err := l.insertOrder(ctx)
+		if err != nil {
+			return err
+		}
+
+		_, err = l.client.Transaction(ctx, func(ctx context.Context) error {
+			l.runs.Add(1)
+			if err := pay(ctx, order); err != nil {
+				return err
+			}
+			time.Sleep(checkoutWait)
+			return nil
+		}, options...)
+		if err == nil {
+			l.commits.Add(1)
+		}
+		return err
+	}
+	return s
+}
+
+// insertOrder is an ordinary request. Like every writer of the table it is SERIALIZABLE, and retries after a serialization failure.
+func (l *serializableLedgers) insertOrder(ctx context.Context) (order uint64, _ error) {
+	for {
+		tx, err := l.pools[0].BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelSerializable})
+		if err != nil {
+			return 0, err
+		}
+		err = tx.QueryRowContext(ctx, "INSERT INTO orders DEFAULT VALUES RETURNING id").Scan(&order)
+		err = errors.Join(err, tx.Commit()) // after an error, this rolls back
+
+		var failure interface{ SQLState() string }
+		if !errors.As(err, &failure) || failure.SQLState() != "40001" {
+			return order, err
+		}
+	}
+}
+
+// checkPayments checks that each commit so far has paid once, and that no aborted run has.
+func (l *serializableLedgers) checkPayments(ctx context.Context) {
+	var payments int64
+	check(l.pools[0].QueryRowContext(ctx, "SELECT sum(payments) FROM orders").Scan(&payments))
+	if commits := l.commits.Load(); payments != commits {
+		check(fmt.Errorf("after %d checkouts, there are %d payments", commits, payments))
+	}
+}
+
+// measureRound adds the figures of one round to the results. The throughput and the gap are those
 // of the time d. The other figures include the transactions that end later, because those have waited and retried most.
 func (l *serializableLedgers) measureRound(ctx context.Context, s *system, condition string, d time.Duration) {
 	runsBefore, cpuBefore := l.runs.Load(), processorTime(s.others())
@@ -140,7 +222,6 @@ func (l *serializableLedgers) measureRound(ctx context.Context, s *system, condi
 	check(errors.Join(load.err, ctx.Err()))
 	runs, cpu := float64(l.runs.Load()-runsBefore), processorTime(s.others())-cpuBefore
 	s.drain(ctx)
-	l.checkBalances(ctx)
 
 	var latencies []time.Duration
 	inTime, gap, previous := 0.0, time.Duration(0), time.Duration(0)
