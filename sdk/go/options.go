@@ -35,8 +35,9 @@ func WithName(name string) Option { return func(o *caller.Options) { o.Name = na
 // WithIsolation sets the isolation level in the caller's own databases. By default the first statement or BeginTx
 // decides, and asking for a stricter level later fails the run. Services choose their own; see [Route].
 //
-// [sql.LevelSerializable] applies to the services too, and makes the transaction serializable across all its databases,
-// together with all others that ask for it. It then has more conflicts, which are retried, and what the function has read
+// [sql.LevelSerializable] makes the transaction serializable across all its databases, together with all others that ask
+// for it. Every route that it calls must declare that level too.
+// Such a transaction has more conflicts, which are retried, and what the function has read
 // is valid only once Transaction has succeeded. To go on after a failed call, or to call one database twice, it needs
 // [WithHold]. [AddBranch], [Independent] and read replicas fail with [ErrRollbackOnly], and so does a nested Transaction
 // that asks for this level in a weaker one. docs/guides/isolation.md says what holds.

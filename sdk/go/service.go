@@ -29,8 +29,9 @@ type Route struct {
 	// Incoming says whether the route joins transactions.
 	Incoming Incoming
 	// Isolation is the isolation level of a request in a transaction. By default, the request's first statement or
-	// BeginTx decides, and asking for a stricter level later fails the run. It is a minimum: a caller's serializable
-	// transaction raises it. SERIALIZABLE here holds only within each database; see [WithIsolation].
+	// BeginTx decides, and asking for a stricter level later fails the run. Only a route with SERIALIZABLE joins a
+	// serializable transaction; see [WithIsolation]. Ordinary requests keep their level, so in PostgreSQL, move every
+	// writer of the route's tables to SERIALIZABLE before you declare it.
 	Isolation sql.IsolationLevel
 	// MaxTimeout lowers the run's timeout. The handler must return and the caller must commit within that time, or the
 	// work is rolled back. A deadline of the context limits only the handler.

@@ -2,6 +2,7 @@ package concordat
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"net/http"
@@ -76,6 +77,13 @@ func TestRoutesInTestMode(t *testing.T) {
 		handler.ServeHTTP(response, httptest.NewRequestWithContext(ctx, method, fmt.Sprint("/", status), nil))
 		return response.Code
 	}
+
+	_, err = client.Transaction(background, func(ctx context.Context) error {
+		equal(t, "a route that does not declare the level", send(ctx, "POST", 200), 403)
+		return nil
+	}, WithIsolation(sql.LevelSerializable))
+	must(t, err)
+
 	post := func(result error, statuses ...int) error {
 		_, err := client.Transaction(background, func(ctx context.Context) error {
 			equal(t, "a route that takes no part", send(ctx, "PUT", 200), 403)

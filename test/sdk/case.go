@@ -249,6 +249,9 @@ func (c *C) Request(steps ...Step) Result {
 // Call returns a step with which the application calls itself.
 func (c *C) Call(steps ...Step) Step { return c.App.Call(steps...) }
 
+// CallSerializable is Call for the route that declares SERIALIZABLE. No other joins a serializable transaction.
+func (c *C) CallSerializable(steps ...Step) Step { return Call(c.App.URL+"/serializable", steps...) }
+
 // Go runs f concurrently. The case does not end before f has returned.
 func (c *C) Go(f func()) (wait func()) {
 	var wg sync.WaitGroup

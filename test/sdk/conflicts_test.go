@@ -3,6 +3,7 @@ package sdk
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -41,6 +42,22 @@ func deadlock(c *C, x, y *Row) Step {
 }
 
 var conflictCases = []Case{
+	{Name: "L5/only the first error has the database's cause, so a handler's own retry loop ends", Run: func(c *C) {
+		// The text of the error is not in the statement, which an ORM may quote.
+		x, cause := c.Row("a"), "try again"
+		conflict := Begin("a", Exec("a", c.Dialect(
+			"DO 'BEGIN RAISE serialization_failure USING MESSAGE = concat(''try'', '' again''); END'",
+			"SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'try' ' again'")))
+		c.Serve(conflict).Fails(Any, cause)
+
+		for _, retry := range []Step{Begin("a", x.Add(1)), x.Add(1)} {
+			message := c.Serve(Try(conflict), retry).Fails("conflict", "an earlier conflict", "retry the whole transaction").Error.Message
+			c.Check(!strings.Contains(message, cause), "the handler would retry again: %s", message)
+		}
+
+		c.Transaction(c.Call(c.InRun(1, Try(conflict)), Begin("a", x.Add(1)))).OK()
+		x.Is(101)
+	}},
 	{Name: "L5/all branches and calls of a run have one lock timeout", Layer: DatabaseRule, Run: func(c *C) {
 		spy, sent := c.Spy()
 		r := c.Transaction(lockTimeout(c, "a"), spy, c.Call(lockTimeout(c, "b"), spy), lockTimeout(c, "a")).OK(Any, Any, Any)

@@ -198,7 +198,7 @@ var cycles = []cycleFault{
 	{fault{name: "a service ignores the level, and its caller does not notice", edits: slices.Concat(
 		unless(headerFile, `parameters["serializable"] != nil`),
 		also(confirmationFile, "response.Serializable && !ignoresWork"))}, onlyKind(readPlain, false)},
-	{fault{name: "a weaker level is not raised", edits: before(inRequest+"request.go", "r := &Request{ID", `config.Isolation = ""`)}, onlyKind(readPlain, false)},
+	{fault{name: "a branch does not begin at the declared level", edits: before(inRequest+"branches.go", "b, err = localtx.BeginBranch(", `options.Declared = ""`)}, onlyKind(readPlain, false)},
 	{fault{name: "a branch that only read is not prepared", edits: slices.Concat(
 		before(inBranch+"prepare.go", "return b.Watched || b.scope.Serializable", "return b.Watched"),
 		before(postgresFile, "physical := b.Conn.Physical()", "b.Pool.receipts.clear()"))}, onlyKind(readPlain, false)},

@@ -261,10 +261,7 @@ func (p *listPlanner) chooseSteps(v *visit) (steps []listStep) {
 
 // script returns the steps of the caller. With a hold, each operation is a call of its own, and otherwise each visit is.
 func (p *listPlanner) script(plan *listPlan, steps []listStep) (script []Step) {
-	route := "/run"
-	if p.withoutOption {
-		route = "/serializable"
-	}
+	const route = "/serializable"
 	reach := func(v *visit, work ...Step) []Step {
 		if v.byCaller {
 			return work

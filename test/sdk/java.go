@@ -240,7 +240,7 @@ var javaCases = []Case{
 		c.Script(cached).OK("100")
 
 		c.Script(Serializable(cached)).OK("100")
-		c.Script(Serializable(c.Call(cached))).OK("100")
+		c.Script(Serializable(c.CallSerializable(cached))).OK("100")
 	}},
 	{Name: "Spring/an annotated method commits, rolls back, and retries only if asked", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()

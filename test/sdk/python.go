@@ -117,10 +117,10 @@ var pythonCases = []Case{
 		}
 
 		for _, refused := range []Result{c.Request(x.Add(1), Try(read)), c.Holding(c.Call(x.Add(1)), c.Call(Try(read)))} {
-			message := refused.Fails("rollback-only", advice...).Ran(1).Error.Message
+			message := refused.Fails("rollback-only", advice...).Fails(Any, "use only one", "does not validate its reads").Ran(1).Error.Message
 			c.Check(!strings.Contains(message, "option hold"), "a hold cannot help: %s", message)
 		}
-		c.Request(x.Add(1), readAsAdvised).OK("100")
+		c.Request(x.Add(1), x.Read(), readAsAdvised).OK("101", "100")
 		x.Is(101)
 	}},
 	{Name: "Python/a caught attempt to commit fails the run", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {

@@ -104,9 +104,12 @@ func (r *Run) unsignedHeader(expires time.Time) string {
 		r.ID, r.Run, r.Timeout.Milliseconds(), r.LockTimeout.Milliseconds(), expires.UnixMilli(), rand.Text()[:16])
 }
 
-// Call calls the route /run.
+// Call calls the route /run, or in a serializable run the route that declares that level.
 func (r *Run) Call(steps ...Step) Result {
 	r.c.Helper()
+	if r.Serializable {
+		return r.Post("/serializable", steps...)
+	}
 	return r.Post("/run", steps...)
 }
 

@@ -46,6 +46,11 @@ func (r Result) confirms(want bool) Result {
 	return r
 }
 
+// forwardSerializable is C.Forward for the route that declares SERIALIZABLE.
+func forwardSerializable(c *C, request *Message) *Message {
+	return c.ForwardTo(c.App, &Message{Method: request.Method, Path: "/serializable", Header: request.Header, Body: request.Body})
+}
+
 // cannotGoOn are words of the error after a response without a confirmation.
 const cannotGoOn = "a serializable transaction cannot go on"
 
@@ -59,22 +64,43 @@ var serializableCases = []Case{
 			return Reply(200, "none;serializable")
 		}))
 
-		c.Script(Serializable(spy, c.Call(spy))).OK()
+		c.Script(Serializable(spy, c.CallSerializable(spy))).OK()
 		c.Check(<-asked, "the caller's call lacks the parameter")
 		c.Check(<-asked, "the service's call lacks the parameter")
 
-		c.Script(Transaction(spy, Call(c.App.URL+"/serializable", spy)).With("isolation", "repeatable-read")).OK()
+		c.Script(Transaction(spy, c.CallSerializable(spy)).With("isolation", "repeatable-read")).OK()
 		c.Check(!<-asked, "the caller's call has the parameter")
 		c.Check(!<-asked, "the service's call has the parameter")
 
 		c.NewSerializableRun().Call().Answers(200, "none").confirms(true)
 		c.NewRun().Post("/serializable").Answers(200, "none").confirms(false)
 	}},
-	{Name: "L17/a weaker level of a route or a local transaction is raised", BothRoles: true, Run: func(c *C) {
+	{Name: "L17/a route that does not declare the level refuses before its handler runs", Layer: AdapterRule, Run: func(c *C) {
+		for _, route := range []string{"/run", "/read-committed", "/repeatable-read"} {
+			call := Try(Call(c.App.URL+route, c.Never("the handler runs")))
+			for _, hold := range []bool{false, true} {
+				c.Script(Serializable(call).With("hold", hold)).
+					Fails("rollback-only", "does not declare that level", "first move every writer", "with retries", "only then").Ran(1)
+			}
+		}
+	}},
+	{Name: "L17/advice: move every writer to the level, and only then declare it", Layer: DatabaseRule, Alone: true, Run: func(c *C) {
+		serializableCaller := func(handler Step) Step { return Serializable(c.CallSerializable(handler)) }
+		usualCaller := func(handler Step) Step { return Transaction(c.Call(handler)) }
+
+		c.Check(reserveTwice(c, "read-committed", usualCaller) == "60", "the handler is wrong at its own level")
+		c.Check(reserveTwice(c, "serializable", usualCaller) == "60", "the first step has broken the handler")
+		c.Check(reserveTwice(c, "serializable", serializableCaller) == "60", "the second step has broken the handler")
+
+		// Only PostgreSQL needs the first step, because InnoDB's serializable reads see the latest commit.
+		got, want := reserveTwice(c, "read-committed", serializableCaller), c.Dialect("120", "60")
+		c.Check(got == want, "without the first step, %s are reserved; want %s", got, want)
+	}},
+	{Name: "L17/a weaker level of a local transaction is raised", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		work := Begin("a", isSerializable(c, "a", x)...).With("isolation", "read-committed")
 		if c.InService {
-			work = Call(c.App.URL+"/read-committed", work)
+			work = c.CallSerializable(work)
 		}
 		c.Script(Serializable(work)).OK()
 	}},
@@ -118,7 +144,7 @@ var serializableCases = []Case{
 		x, y := newLoneRow(c, "a"), newLoneRow(c, "b")
 		on := func(step Step) Step {
 			if c.InService {
-				return c.Call(step)
+				return c.CallSerializable(step)
 			}
 			return step
 		}
@@ -144,7 +170,7 @@ var serializableCases = []Case{
 	{Name: "L17/a run cannot go on after a response that does not confirm the level", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		for _, call := range []Step{c.Replies(200, "none"), c.Replies(404, "none"), c.Replies(404), c.Replies(500)} {
 			if c.InService {
-				call = c.Call(Try(call))
+				call = c.CallSerializable(Try(call))
 			}
 			c.Script(Serializable(Try(call))).Fails("rollback-only", cannotGoOn).Ran(1)
 		}
@@ -172,18 +198,18 @@ var serializableCases = []Case{
 
 		words := []string{cannotGoOn, "option hold"}
 		if isRPC, _ := path.Match(withRPC, c.Variant); !isRPC { // such a call has neither this URL nor an HTTP status
-			words = append(words, "/run", "404")
+			words = append(words, "/serializable", "404")
 		}
 
-		for i, lookUp := range []Step{x.read(), findsNoRow, c.Call(x.read())} {
-			get, put := c.Call(lookUp, Fail(404)), c.Call(y.add(1))
+		for i, lookUp := range []Step{x.read(), findsNoRow, c.CallSerializable(x.read())} {
+			get, put := c.CallSerializable(lookUp, Fail(404)), c.CallSerializable(y.add(1))
 			c.Script(Serializable(Try(get), put)).Fails("rollback-only", words...)
 			c.Script(Serializable(get, put)).Fails("other", "failed on purpose")
 			y.is(100 + 2*i)
 
 			// The advice. A service that calls itself cannot hold, so another one takes its place.
 			if lookUp["op"] == "call" {
-				get = stock(c).Call(lookUp, Fail(404))
+				get = Call(stock(c).URL+"/serializable", lookUp, Fail(404))
 			}
 			c.Script(Serializable(Try(get), put, put).With("hold", true)).OK()
 			y.is(102 + 2*i)
@@ -192,11 +218,11 @@ var serializableCases = []Case{
 	{Name: "L17/a run goes on after a call that has failed before any work, or got no response", Layer: ProtocolRule, Run: func(c *C) {
 		x := newLoneRow(c, "a")
 		silent := Call(c.Listen(func(*Message) *Message { return nil }))
-		c.Script(Serializable(Try(c.Call(Fail(400))), Try(silent), x.add(1))).OK()
+		c.Script(Serializable(Try(c.CallSerializable(Fail(400))), Try(silent), x.add(1))).OK()
 		x.is(101)
 	}},
 	{Name: "L2/a handled exception ends the reads of a serializable request unless it is held", Layer: AdapterRule, Run: func(c *C) {
-		handled := c.Call(newLoneRow(c, "a").read(), Op("throw"))
+		handled := c.CallSerializable(newLoneRow(c, "a").read(), Op("throw"))
 		c.Script(Serializable(handled)).Fails("rollback-only", cannotGoOn, "option hold")
 		c.Script(Serializable(handled).With("hold", true)).OK("handled")
 	}},
@@ -204,14 +230,14 @@ var serializableCases = []Case{
 		x, y := newLoneRow(c, "a"), newLoneRow(c, "b")
 
 		// The failed step of a hold that exists already would be forgotten at the next call.
-		first, failed := c.Call(x.read()), stock(c).Call(c.Call(y.read(), x.add(1)), Fail(404))
-		c.Script(Serializable(first, Try(failed), c.Call(y.add(1))).With("hold", true)).Fails("rollback-only", cannotGoOn, "max holds", "call-back", "own calls have written")
+		first, failed := c.CallSerializable(x.read()), Call(stock(c).URL+"/serializable", c.CallSerializable(y.read(), x.add(1)), Fail(404))
+		c.Script(Serializable(first, Try(failed), c.CallSerializable(y.add(1))).With("hold", true)).Fails("rollback-only", cannotGoOn, "max holds", "call-back", "own calls have written")
 		x.is(100)
 		y.is(100)
 	}},
 	{Name: "L17/a run cannot go on if a gateway turns a success into a failure", Layer: ProtocolRule, Run: func(c *C) {
 		gateway := c.Listen(func(request *Message) *Message {
-			response := c.Forward(request)
+			response := forwardSerializable(c, request)
 			response.Status = http.StatusNotFound
 			return response
 		})
@@ -235,14 +261,14 @@ var serializableCases = []Case{
 			if request.Path == "/items/7" {
 				return Reply(404, "none;serializable")
 			}
-			response := c.Forward(request)
+			response := forwardSerializable(c, request)
 			response.Status, response.Header["Location"] = http.StatusSeeOther, []string{"/items/7"}
 			return response
 		})
 		c.Script(Serializable(Try(Call(service+"/items", x.read())))).Fails("rollback-only")
 	}},
 	{Name: "L17/a second call needs a hold, even to read", Layer: DatabaseRule, Run: func(c *C) {
-		read := c.Call(newLoneRow(c, "a").read())
+		read := c.CallSerializable(newLoneRow(c, "a").read())
 		c.Script(Serializable(read, read)).Fails("second-call", "option hold", "serializable")
 		c.Script(Serializable(read, read).With("hold", true)).OK("100", "100")
 	}},
@@ -251,7 +277,7 @@ var serializableCases = []Case{
 		c.Script(Serializable(Try(payload))).Fails("rollback-only", "serializable", "payload", "weaker level").Ran(1)
 
 		x := c.Row("a")
-		for _, work := range []Step{Try(independent, x.Add(1)), Try(c.Call(Try(independent), x.Add(1))), Try(Call(c.App.URL+"/independent", x.Add(1)))} {
+		for _, work := range []Step{Try(independent, x.Add(1)), Try(c.CallSerializable(Try(independent), x.Add(1))), Try(Call(c.App.URL+"/independent", x.Add(1)))} {
 			c.Script(Serializable(work)).Fails("rollback-only", "serializable", "independent", "one service").Ran(1)
 		}
 	}},
@@ -262,7 +288,7 @@ var serializableCases = []Case{
 		// Its two remedies.
 		nested := Serializable(x.add(1))
 		if c.InService {
-			nested = c.Call(nested)
+			nested = c.CallSerializable(nested)
 		}
 		c.Script(Serializable(nested)).OK()
 		c.Request(serializable("a", x.add(1))).OK()
@@ -278,6 +304,34 @@ var serializableCases = []Case{
 	}},
 }
 
+// reserveTwice races two reservations of 60 from a stock of 100, and returns the reserved total. The handler locks the
+// stock and adds up its reservations, in a local transaction at the given level. An ordinary request gets the lock first.
+func reserveTwice(c *C, level string, caller func(handler Step) Step) string {
+	item, reservations := newLoneRow(c, "a"), Unique("reservations")
+	c.A.Define(c, "CREATE TABLE "+reservations+" (n int)")
+	lock, total := item.query()+" FOR UPDATE", "SELECT 60 * count(*) FROM "+reservations
+
+	reserveIfFree := c.Ask(func(_ int, soFar Report) []Step {
+		if soFar.Last() != "0" {
+			return nil
+		}
+		return []Step{Exec("a", "INSERT INTO "+reservations+" VALUES (60)")}
+	})
+	handler := func(beforeCommit ...Step) Step {
+		steps := []Step{Query("a", lock), Query("a", total), reserveIfFree}
+		return Begin("a", append(steps, beforeCommit...)...).With("isolation", level)
+	}
+
+	started := make(chan func(), 1)
+	c.Script(handler(c.Then(func() {
+		started <- c.Go(func() { c.Script(caller(handler())).OK() })
+		c.Eventually("the second request waits", func() bool { return c.A.isWaiting(c, lock) })
+	}))).OK()
+
+	(<-started)()
+	return c.A.Column(c, total)[0]
+}
+
 // refusesReplica takes a function that starts a read replica of the database "b", and returns its port.
 func refusesReplica(c *C, start func() (port int)) {
 	x, pools := newLoneRow(c, "b"), c.Pools
@@ -286,8 +340,8 @@ func refusesReplica(c *C, start func() (port int)) {
 
 	c.Transaction(replica.Call(x.read())).OK("100")
 	for _, hold := range []bool{false, true} {
-		c.Script(Serializable(replica.Call(x.read())).With("hold", hold)).Fails(Any, "replica", "primary")
-		c.Script(Serializable(Try(replica.Call(x.read(), Fail(404)))).With("hold", hold)).Fails("rollback-only")
+		c.Script(Serializable(Call(replica.URL+"/serializable", x.read())).With("hold", hold)).Fails(Any, "replica", "primary")
+		c.Script(Serializable(Try(Call(replica.URL+"/serializable", x.read(), Fail(404)))).With("hold", hold)).Fails("rollback-only")
 	}
 }
 

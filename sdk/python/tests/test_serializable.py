@@ -32,7 +32,7 @@ class FailingServer(Server):
 
 @pytest.fixture
 def service() -> Iterator[Service]:
-    service = Service(incoming="accept", service_name="orders", threads=8)
+    service = Service(incoming="accept", isolation="SERIALIZABLE", service_name="orders", threads=8)
     yield service
     asyncio.run(service.astop())
 

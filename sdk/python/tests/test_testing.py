@@ -189,6 +189,7 @@ def test_a_request_of_a_test_client_joins_the_run(engine: Engine, framework: str
         post(200, 409, then_fail=True)
     post(200, 404)
     assert concordat.transaction(client.put)("/200").status_code == 403
+    assert "does not declare" in concordat.transaction(isolation="SERIALIZABLE")(client.post)("/200").text
 
     with engine.connect() as connection:
         assert connection.scalar(COUNT) == 1

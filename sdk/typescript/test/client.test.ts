@@ -63,6 +63,10 @@ test("in test mode, a request of a test client joins the run", async (t) => {
       if (error) throw error;
     });
 
+  const inject = () => app.inject({ method: "POST", url: "/", body: { status: 200 } });
+  const refused = await new concordat.Client().transaction(inject, { isolation: "serializable" });
+  assert.match(refused.value.body, /does not declare/);
+
   await assert.rejects(post([409]), /fail too/);
   await assert.rejects(post([200, 409], new Error("declined")), { message: "declined" });
   await post([200, 404]);

@@ -64,6 +64,7 @@ func (t *Turns) interruption() error {
 func (t *Turns) refusal(tooLate bool) error {
 	cause := t.ctx.Err()
 	if failure := t.failures.Failure(); failure != nil {
+		failure = failure.ForLaterWork()
 		if !tooLate {
 			return failure
 		}

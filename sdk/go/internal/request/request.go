@@ -45,9 +45,6 @@ type Request struct {
 
 // Start begins a request, which must be closed.
 func Start(ctx context.Context, config Config) *Request {
-	if config.Run.Serializable { // a level that a route declares is only a minimum
-		config.Isolation = "SERIALIZABLE"
-	}
 	r := &Request{ID: config.Run.ID, Run: config.Run.Run, Failures: wire.NewFailures(), config: config}
 	handler, inOrdinaryRequest := ctx.Value(key{}).(*ordinary)
 

@@ -8,11 +8,29 @@ package request
 // a library that does not know the level.
 
 import (
+	"database/sql"
+	"errors"
+	"fmt"
+
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // IsSerializable reports whether the caller has asked for a transaction that is serializable across databases.
 func (r *Request) IsSerializable() bool { return r.config.Run.Serializable }
+
+// checkSerializable returns why the route cannot join a serializable run, or nil. Raising its level instead could break
+// a handler that is correct at READ COMMITTED, because the service's ordinary requests would keep theirs.
+func (route Route) checkSerializable(method, path string) error {
+	if route.Independent {
+		return errors.New(independentInSerializable().Message)
+	}
+	if route.Isolation != sql.LevelSerializable {
+		return fmt.Errorf("the transaction is serializable, but %s %s does not declare that level. "+
+			"In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; "+
+			"otherwise the route can miss their writes. Only then set Route.Isolation to sql.LevelSerializable. See docs/guides/isolation.md", method, path)
+	}
+	return nil
+}
 
 // checkConfirmation applies that rule to the response to a call. Without a response, there is no answer to act on.
 func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kept callResult) {

@@ -111,6 +111,10 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	}
 
 	run, signed, err := s.keys.Verify(method, transaction, time.Now())
+	if err == nil && run.Serializable && run.End == "" {
+		err = route.checkSerializable(method, path)
+	}
+
 	switch {
 	case run.End == "" && !route.takesPart(): // the end of a hold belongs to the routes that have accepted its calls
 		return ctx, nil, refusal(route.whyNot(method, path))
@@ -161,6 +165,9 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 		err = route.whyNot(method, path)
 	} else if signed := r.config.Incoming; signed != nil && len(s.keys) > 0 {
 		_, _, err = s.keys.Verify(signed.Method, []string{signed.Value}, time.Now())
+	}
+	if err == nil && r.IsSerializable() {
+		err = route.checkSerializable(method, path)
 	}
 	if err != nil {
 		_ = r.SetRollbackOnly("the request has reached a second middleware, which refuses the transaction", err)

@@ -21,6 +21,10 @@ func (s *Service) joinTest(ctx context.Context, run *Request, method, path strin
 		return Ordinary(ctx), nil, nil
 	case !route.takesPart():
 		return ctx, nil, refusal(route.whyNot(method, path))
+	case run.IsSerializable():
+		if err := route.checkSerializable(method, path); err != nil {
+			return ctx, nil, refusal(err)
+		}
 	}
 
 	if err := run.Branches.RaiseIsolation(branch.LevelName(route.Isolation)); err != nil {

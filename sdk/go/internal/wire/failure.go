@@ -78,6 +78,19 @@ func HoldLost(message string, cause error) *Failure {
 	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
 }
 
+// ForLaterWork returns the error that refuses further work after f. It omits the database's error for a conflict:
+// a handler that retries its local transaction after a serialization failure would otherwise loop until the timeout.
+func (f *Failure) ForLaterWork() *Failure {
+	if f.Kind != ErrConflict || f.Cause == nil {
+		return f
+	}
+
+	later := *f
+	later.Message = "an earlier conflict has failed this run; return this error, so that the caller can retry the whole transaction"
+	later.Cause = nil
+	return &later
+}
+
 func (f *Failure) outranks(other *Failure) bool {
 	if f.Kind == other.Kind {
 		return f.Conflict == LockTimeout && other.Conflict != LockTimeout

@@ -43,8 +43,9 @@ export interface TransactionOptions extends SubmitOptions {
   /**
    * The isolation level in the caller's own databases. By default, the first statement in each fixes it.
    *
-   * "serializable" applies to the services too, and makes the transaction serializable across all its databases, together
-   * with all others that ask for it. It then has more conflicts, which are retried, and what the function has read is
+   * "serializable" makes the transaction serializable across all its databases, together with all others that ask for
+   * it. Every route that it calls must declare that level too.
+   * Such a transaction has more conflicts, which are retried, and what the function has read is
    * valid only once the transaction has succeeded. To go on after a failed call, or to call one database twice, it needs
    * `hold`. `addBranch`, independent work and read replicas fail with `rollback-only`, and so does a nested transaction
    * that asks for this level in a weaker one. docs/guides/isolation.md says what holds.

@@ -49,7 +49,7 @@ export class Turns {
 
   /** Throws unless work that has begun may go on. */
   check(): void {
-    if (this.failures.failure) throw this.failures.failure;
+    this.failures.refuseLaterWork();
     if (this.ended) throw this.tooLate();
   }
 

@@ -12,8 +12,10 @@ export interface RouteOptions {
    */
   incoming?: "accept" | "require" | "ignore";
   /**
-   * The isolation level in a caller's transaction. By default, the request's first statement fixes it. It is a minimum:
-   * a caller's serializable transaction raises it. "serializable" here holds only within each database.
+   * The isolation level in a caller's transaction. By default, the request's first statement fixes it.
+   *
+   * Only a route with "serializable" joins a serializable transaction. Ordinary requests keep their level, so in
+   * PostgreSQL, move every writer of the route's tables to SERIALIZABLE before you declare it.
    */
   isolation?: IsolationLevel;
   /**

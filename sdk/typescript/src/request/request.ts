@@ -85,7 +85,7 @@ export class Request {
     this.lockTimeout = options.lockTimeout;
     this.noRedirect = options.noRedirect ?? false;
     this.serializable = options.serializable ?? false;
-    this.isolation = this.serializable ? "serializable" : options.isolation; // the level of a route is only a minimum
+    this.isolation = options.isolation;
     this.independent = options.independent ?? false;
     this.#allowsOnePhase = options.allowsOnePhase ?? false;
 

@@ -7,6 +7,7 @@
 
 import type { Answer } from "../hold/exchange.js";
 import type { Sender } from "../hold/sender.js";
+import type { Route } from "./route.js";
 
 /** Applies that rule to one response of a call. `source` has its target and status. */
 export function checkConfirmation(sender: Sender, { response, receipts }: Answer<unknown>, source: string): void {
@@ -45,6 +46,21 @@ function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
 export function forbidSuccessAfter(sender: Sender, answer: string): void {
   sender.hasUnvalidatedReads = true;
   sender.failures.forbidSuccess(`a serializable transaction cannot go on after this call: ${answer}`);
+}
+
+/**
+ * Returns why a route cannot join a serializable run, if it cannot. Raising its level instead could break a handler that
+ * is correct at READ COMMITTED, because the service's ordinary requests would keep theirs.
+ */
+export function whyNotSerializable(route: Route, target: string): string | undefined {
+  if (route.independent) return REFUSALS.independent;
+  if (route.isolation === "serializable") return undefined;
+
+  return (
+    `the transaction is serializable, but ${target} does not declare that level. ` +
+    "In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; " +
+    'otherwise the route can miss their writes. Only then give the route isolation: "serializable". See docs/guides/isolation.md'
+  );
 }
 
 /** The messages for what cannot be validated. */

@@ -23,7 +23,7 @@ import { type IncomingRequest, JoinedRequest, OrdinaryRequest } from "./incoming
 import type { ServiceOptions } from "./options.js";
 import { Request } from "./request.js";
 import { hasDotSegment, type Route, Routes } from "./route.js";
-import { REFUSALS } from "./serializable.js";
+import { whyNotSerializable } from "./serializable.js";
 import { RequestFromTest } from "./test-mode.js";
 
 /** What the library needs to know of an incoming request. */
@@ -104,6 +104,10 @@ export class Service {
     if (withoutHandler) return withoutHandler.then(answered);
 
     if (!route.incoming) return takesNoPart(head);
+
+    const obstacle = verified.parameters.serializable && whyNotSerializable(route, `${head.method} ${head.path}`);
+    if (obstacle) return answered(refusal(obstacle));
+
     return this.#modeOf(verified) === "holding" ? this.#admit(verified) : this.#join(verified);
   }
 
@@ -228,11 +232,6 @@ export class Service {
       independent: route.independent,
     });
 
-    // The handler's statements and its response report this. The end of a hold has no route of its own.
-    if (request.serializable && route.independent && !parameters.end) {
-      request.failures.fail("rollback-only", REFUSALS.independent);
-    }
-
     const span = startSpan("concordat.request", (name) => head.header(name));
     return new JoinedRequest(request, call, head, route, span, holder);
   }
@@ -246,6 +245,9 @@ function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): I
 
 function joinTest(run: Request, head: RequestHead, route: Route): IncomingRequest {
   if (!route.incoming) return takesNoPart(head);
+
+  const obstacle = run.serializable && whyNotSerializable(route, `${head.method} ${head.path}`);
+  if (obstacle) return answered(refusal(obstacle));
 
   const { isolation } = route;
   if (isolation && (!run.isolation || isStricter(isolation, run.isolation))) run.setIsolation(isolation);

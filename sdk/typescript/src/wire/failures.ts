@@ -64,6 +64,20 @@ export class Failures {
     return isOwnError ? undefined : this.failure;
   }
 
+  /**
+   * Throws if the request has failed. It omits the database's error for a conflict: a handler that retries its local
+   * transaction after a serialization failure would otherwise never stop.
+   */
+  refuseLaterWork(): void {
+    const { failure, id } = this;
+    if (!failure) return;
+    if (failure.kind !== "conflict" || !failure.cause) throw failure;
+
+    const message =
+      "an earlier conflict has failed this run; let this error propagate, so that the caller can retry the whole transaction";
+    throw new ConcordatError("conflict", message, { id });
+  }
+
   failSessionLock(): ConcordatError {
     return this.fail(
       "rollback-only",

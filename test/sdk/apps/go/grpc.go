@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"net"
@@ -29,16 +30,16 @@ var grpcConns sync.Map
 
 func init() {
 	grpcReplicas = sync.OnceValues(func() ([]string, error) {
-		first, err1 := serveGRPC()
-		second, err2 := serveGRPC()
+		first, err1 := serveGRPC(sql.LevelDefault)
+		second, err2 := serveGRPC(sql.LevelDefault)
 		return []string{first, second}, errors.Join(err1, err2)
 	})
 }
 
 // serveGRPC starts a replica. Its one method runs a list of steps, and returns the report. Status 503 of the step fail
 // becomes UNAVAILABLE.
-func serveGRPC() (string, error) {
-	replica, err := concordat.NewService(concordat.ServiceConfig{Name: "grpc", Default: concordat.Route{Incoming: concordat.Accept}})
+func serveGRPC(level sql.IsolationLevel) (string, error) {
+	replica, err := concordat.NewService(concordat.ServiceConfig{Name: "grpc", Default: concordat.Route{Incoming: concordat.Accept, Isolation: level}})
 	if err != nil {
 		return "", err
 	}
@@ -103,6 +104,13 @@ func (sc scope) callGRPC(ctx context.Context, s step) error {
 	steps, err := json.Marshal(s.Steps)
 	if err != nil {
 		return err
+	}
+	if s.Isolation == "serializable" { // needs a service that declares it
+		address, err := serveGRPC(sql.LevelSerializable)
+		if err != nil {
+			return err
+		}
+		s.To = []string{address}
 	}
 	if s.To == nil {
 		if s.To, err = grpcReplicas(); err != nil {

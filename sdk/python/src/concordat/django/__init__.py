@@ -2,7 +2,7 @@
 
 Every PostgreSQL, MariaDB and MySQL database then takes part. An entry of DATABASES may have a dictionary "CONCORDAT":
 "PARTICIPANT" names the participant if the database has several, "STRICT" refuses work outside a run unless it is local,
-and "LOCAL" keeps the database out of all runs.
+and "LOCAL" keeps the database out of all runs, so that not even a serializable one validates its reads.
 """
 
 from .._internal.adapters.django import connections as _connections

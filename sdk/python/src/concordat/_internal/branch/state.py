@@ -28,7 +28,7 @@ class RunState:
         self.id = header.id
         self.run = header.run
         self.keys = keys
-        self.isolation: Isolation | None = "SERIALIZABLE" if header.serializable else isolation  # it raises a route's
+        self.isolation = isolation
         self.independent = False
         self.second_call_advice = ""
         self.in_caller = False  # no hold can join its branches with those of a service
@@ -93,7 +93,7 @@ class RunState:
 
     def check_failure(self) -> None:
         if self.failure:
-            raise self.failure.error(self.id)
+            raise self.failure.for_later_work().error(self.id)
         if self.remaining() <= 0:
             raise self.fail(self.timeout)
 

@@ -105,9 +105,10 @@ class Client:
                 the console and the list of lost commits omit it; a former primary that still runs accepts it; and if
                 the answer to its commit is lost, no callback runs, and only the data tell the outcome. Inside a run and
                 in test mode it has no effect.
-            isolation: The level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" applies to the
-                services too, and makes the transaction serializable across all its databases, together with all others
-                that ask for it. It then has more conflicts, so allow retries, and what the function has read is valid
+            isolation: The level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes the
+                transaction serializable across all its databases, together with all others that ask for it. Every route
+                that it calls must declare that level too.
+                Such a transaction has more conflicts, so allow retries, and what the function has read is valid
                 only once the transaction has committed. To go on after a failed call, or to call one database twice, it
                 needs ``hold``. Payloads, independent work and read replicas fail with RollbackOnlyError, and so does a
                 nested function that asks for this level in a weaker run. docs/guides/isolation.md says what holds.

@@ -21,8 +21,8 @@ class Route(TypedDict, total=False):
     isolation: Isolation | None
     """The isolation level of a request's branches, such as "READ COMMITTED".
 
-    It is a minimum: a caller's serializable transaction raises it. "SERIALIZABLE" here holds only within each database;
-    see the option ``isolation`` of ``concordat.Client.run``.
+    Only a route with "SERIALIZABLE" joins a serializable transaction; see ``concordat.Client.run``. Ordinary requests
+    keep their level, so in PostgreSQL, move every writer of the route's tables to SERIALIZABLE before you declare it.
     """
     independent: bool
     """Lets a request run beside other work of its transaction in the same database, as when two services share one.

@@ -12,6 +12,7 @@ from typing import Final
 
 from ..wire.response import ReceiptsHeader
 from .request import Request
+from .route import Route
 
 PAYLOAD_REFUSAL: Final = (
     "a serializable transaction cannot have a payload, because nothing would validate its reads: run SQL on a wrapped "
@@ -26,6 +27,23 @@ NESTED_REFUSAL: Final = (
     "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it "
     "on the outermost one. For that level in one database only, ask for it in a local transaction or for the route"
 )
+
+
+def check_route(route: Route, method: str, path: str) -> None:
+    """Raise a ValueError unless the route can join a serializable run.
+
+    Raising its level instead could break a handler that is correct at READ COMMITTED, because the service's ordinary
+    requests would keep theirs.
+    """
+    if route.get("independent"):
+        raise ValueError(INDEPENDENT_REFUSAL)
+    if route.get("isolation") != "SERIALIZABLE":
+        raise ValueError(
+            f"the transaction is serializable, but {method} {path} does not declare that level. In PostgreSQL, first "
+            "move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and "
+            "jobs; otherwise the route can miss their writes. Only then give the route isolation='SERIALIZABLE'. See "
+            "docs/guides/isolation.md"
+        )
 
 
 def check_confirmation(request: Request, target: str, status: int, outcome: ReceiptsHeader | None) -> None:

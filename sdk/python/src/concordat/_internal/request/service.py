@@ -30,7 +30,7 @@ from .context import current
 from .incoming import IncomingRequest, RequestFromTest, current_incoming
 from .request import Request
 from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
-from .serializable import INDEPENDENT_REFUSAL
+from .serializable import check_route
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -57,7 +57,15 @@ def _takes_no_part(method: str, path: str) -> str:
     )
 
 
-def _join_test(run: Request, route: RouteEntry) -> IncomingRequest | Reply:
+def _join_test(run: Request, route: RouteEntry, method: str, path: str) -> IncomingRequest | Reply:
+    if not route.incoming:
+        return text_reply(403, _takes_no_part(method, path))
+    if run.header.serializable:
+        try:
+            check_route(route.options, method, normalize(path))
+        except ValueError as error:
+            return text_reply(403, str(error))
+
     run.state.isolation = strictest(run.state.isolation, route.options.get("isolation"))
     return RequestFromTest(run)
 
@@ -177,7 +185,7 @@ class Service:
 
         route, run = self._route(method, path), current()
         if run and run.in_test_mode and not run.state.ended and route.incoming != "ignore":
-            return _join_test(run, route) if route.incoming else text_reply(403, _takes_no_part(method, path))
+            return _join_test(run, route, method, path)
 
         if route.incoming == "require" and not testmode.active:
             return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
@@ -221,6 +229,8 @@ class Service:
             )
         if not route.incoming and not header.end:  # the hold's route may accept only POST
             raise ValueError(_takes_no_part(method, path))
+        if header.serializable and not header.end:
+            check_route(route.options, method, normalize(path))
 
         timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout)
         return replace(header, timeout_ms=milliseconds(timeout)), signature
@@ -290,10 +300,6 @@ class _Admission:
         request = Request(self.runtime, self.header, self.service._keys, self.route.get("isolation"), limit)
         request.state.independent = self.route.get("independent", False)
         request.tickets = {**(self.header.tickets or {}), self.holder.service_name: BUSY} if holding else None
-
-        # The handler's statements and its response report this. The end of a hold may match another route.
-        if request.state.independent and self.header.serializable and not self.header.end:
-            request.state.forbid(INDEPENDENT_REFUSAL)
         return request
 
     def _join(self, request: Request) -> IncomingRequest:

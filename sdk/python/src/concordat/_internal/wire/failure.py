@@ -74,6 +74,19 @@ class Failure:
     def reported_kind(self) -> str:
         return CONFLICT_KINDS.get(self.conflict, _FAILURES[self.kind][1])
 
+    def for_later_work(self) -> Failure:
+        """Return the failure that refuses further work. It omits the database's error for a conflict.
+
+        A handler that retries its local transaction after a serialization failure would otherwise never stop.
+        """
+        if self.kind is not ConflictError or not self.cause:
+            return self
+        return Failure(
+            ConflictError,
+            "an earlier conflict has failed this run: let this error propagate, so that the caller can retry the whole "
+            "transaction",
+        )
+
     def error(self, id: str) -> Error:
         error = self.kind(self.message, id)
         if self.cause:

@@ -462,9 +462,9 @@ class _Alias(Database):
         assert isinstance(other, _Alias)
         return (
             f"the aliases {other._alias!r} and {self._alias!r} name one database, where they cannot share a "
-            "transaction. Use only one alias in a transaction. If one is a replica that only reads, give it "
-            '"CONCORDAT": {"LOCAL": True} in DATABASES; it then does not see the writes of the transaction, and '
-            "its own would commit alone"
+            "transaction. Use only one alias while concordat.in_transaction() is true. As a last resort, give a "
+            'replica "CONCORDAT": {"LOCAL": True} in DATABASES: it then misses the writes of the transaction, its own '
+            "writes commit alone, and a serializable transaction does not validate its reads"
         )
 
     def pool_size(self) -> int | None:

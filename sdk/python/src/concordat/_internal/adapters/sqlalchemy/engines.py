@@ -127,8 +127,9 @@ class _Engine(Database):
     def explain_twin(self, other: Database) -> str:
         return (
             f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. Use "
-            "only one engine in a transaction. If one is for a replica that only reads, use it in concordat.local(); "
-            "it then does not see the writes of the transaction, and its own would commit alone"
+            "only one engine while concordat.in_transaction() is true. As a last resort, use a replica in "
+            "concordat.local(): it then misses the writes of the transaction, its own writes commit alone, and a "
+            "serializable transaction does not validate its reads"
         )
 
     @property

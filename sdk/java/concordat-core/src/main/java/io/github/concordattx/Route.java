@@ -9,8 +9,9 @@ import java.util.Objects;
  * such options refuses transactions with status 403.
  *
  * @param incoming whether the route joins them
- * @param isolation the isolation level in the service's own databases. It is a minimum: a caller's serializable
- *     transaction raises it. SERIALIZABLE here holds only within each database; see {@link Transaction#isolation}
+ * @param isolation the isolation level in the service's own databases. Only a route with SERIALIZABLE joins a
+ *     serializable transaction. Ordinary requests keep their level, so in PostgreSQL, move every writer of the route's
+ *     tables to SERIALIZABLE before you declare it. See {@link Transaction#isolation}
  * @param maxTimeout the longest that a caller can make the route hold locks: 1 ms to 60 s
  * @param independent whether a request may run beside other work of its transaction in the same database, as when two
  *     services share one. It is like calling {@link Concordat#independentCalls} first in the handler, and has the same

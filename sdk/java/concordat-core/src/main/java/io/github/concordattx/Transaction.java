@@ -124,9 +124,10 @@ public final class Transaction {
     /**
      * Sets the isolation level in the caller's own databases. A service sets that of its {@link Route}.
      *
-     * <p>{@link Isolation#SERIALIZABLE} applies to the services too, and makes the transaction serializable across all its
-     * databases, together with all others that ask for it. It then has more conflicts, which are retried, and what the
-     * function has read is valid only once the transaction has succeeded. To go on after a failed call, or to call one
+     * <p>{@link Isolation#SERIALIZABLE} makes the transaction serializable across all its databases, together with all
+     * others that ask for it. Every route that it calls must declare that level too.
+     * Such a transaction has more conflicts, which are retried, and what the function has read is
+     * valid only once the transaction has succeeded. To go on after a failed call, or to call one
      * database twice, it needs {@link #hold}. Payloads, independent calls and read replicas fail with {@link
      * ConcordatException.RollbackOnly}, and so does a nested function that asks for this level in a weaker transaction.
      * docs/guides/isolation.md says what holds.

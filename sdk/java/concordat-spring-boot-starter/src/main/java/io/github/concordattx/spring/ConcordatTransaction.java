@@ -48,8 +48,9 @@ public @interface ConcordatTransaction {
     boolean onePhaseCommit() default false;
 
     /**
-     * The isolation level in the caller's own databases. {@link Isolation#SERIALIZABLE} applies to the services too, and
-     * across databases: see {@link Transaction#isolation}. It has more conflicts, so also set {@link #maxRetries}.
+     * The isolation level in the caller's own databases. {@link Isolation#SERIALIZABLE} holds across databases, and
+     * every called route must declare it too: see {@link Transaction#isolation}. It has more conflicts,
+     * so also set {@link #maxRetries}.
      */
     Isolation isolation() default Isolation.DEFAULT;
 

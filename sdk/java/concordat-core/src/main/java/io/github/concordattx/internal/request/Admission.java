@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Isolation;
 import io.github.concordattx.Route;
 import io.github.concordattx.Tracing;
 import io.github.concordattx.Transport;
@@ -92,8 +93,8 @@ public final class Admission {
         }
 
         Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
-        if (route.independent() && arrival.header.terms().serializable()) {
-            throw fail(arrival.header, Failure.independentInSerializable());
+        if (arrival.header.terms().serializable()) {
+            checkSerializable(route, method, path);
         }
 
         Holding holding = holding(arrival.header);
@@ -128,6 +129,23 @@ public final class Admission {
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
+    /**
+     * Refuses a serializable run unless the route can join it. Raising its level instead could break a handler that is
+     * correct at READ COMMITTED, because the service's ordinary requests would keep theirs.
+     */
+    private static void checkSerializable(Route route, String method, String path) throws Answered {
+        if (route.independent()) {
+            throw refuse(Failure.independentInSerializable().message());
+        }
+        if (route.isolation() != Isolation.SERIALIZABLE) {
+            throw refuse("the transaction is serializable, but " + method + " " + path + " does not declare that level."
+                    + " In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries,"
+                    + " including ordinary requests and jobs; otherwise the route can miss their writes. Only then give"
+                    + " the route that level (in Spring, isolation=serializable in concordat.routes)."
+                    + " See docs/guides/isolation.md");
+        }
+    }
+
     /** If an adapter further out has joined this request and hidden its header, the handler would commit alone. */
     private static void checkNotNested() throws Answered {
         Request outer = openRequest(RunState.Role.SERVICE);
@@ -148,6 +166,9 @@ public final class Admission {
     private static Joined joinTest(Request testRun, Route route, String method, String path) throws Answered {
         if (route == null) {
             throw takesNoPart(method, path);
+        }
+        if (testRun.run.terms.serializable()) {
+            checkSerializable(route, method, path);
         }
 
         testRun.branches.options.requireIsolation(route.isolation());

@@ -60,8 +60,7 @@ public final class Request {
         sender = new Sender(run, keys, tickets, trace);
         confirmation = new Confirmation(run);
 
-        // The level that a route declares is only a minimum.
-        branches = new Branches(run, terms.serializable() ? Isolation.SERIALIZABLE : isolation, effects);
+        branches = new Branches(run, isolation, effects);
         heldCall = new HeldCall(
                 sender,
                 branches::add,

@@ -117,6 +117,20 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                 : new Failure(kind, header.participant(), message, null);
     }
 
+    /**
+     * Returns the failure that refuses further work. It omits the database's error for a conflict: a handler that retries
+     * its local transaction after a serialization failure would otherwise never stop.
+     */
+    Failure forLaterWork() {
+        if (!isConflict() || cause == null) {
+            return this;
+        }
+
+        String refusal = "an earlier conflict has failed this run. Let this exception propagate, so that the caller can"
+                + " retry the whole transaction";
+        return new Failure(kind, participant, refusal, null);
+    }
+
     Failure at(String where) {
         return new Failure(kind, where, message, cause);
     }

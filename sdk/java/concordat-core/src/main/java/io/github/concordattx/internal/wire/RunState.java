@@ -170,7 +170,9 @@ public final class RunState {
         if (!ended) {
             checkTimeout();
         }
-        throwFailure();
+        if (failure != null) {
+            throw failure.forLaterWork().toException(id, null);
+        }
         checkOpen();
     }
 
