@@ -140,6 +140,7 @@ func (s *fixture) params(dir string) testscript.Params {
 // reportDeadlock reports a rollback, as a library does.
 func (s *fixture) reportDeadlock(ts *testscript.TestScript, args []string) {
 	report := &pb.Report{Name: "checkout", Retries: 2, Failure: pb.Report_DEADLOCK, Participant: "seats"}
+	report.Calls, report.OmittedCalls = []*pb.Report_Call{{Service: "mail:8080"}, {Service: "seats", Status: 409}}, 3
 	_, err := s.Client.Report(s.T.Context(), &pb.ReportRequest{Id: args[0], Report: report})
 	ts.Check(err)
 }

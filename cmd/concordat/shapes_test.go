@@ -121,6 +121,7 @@ var shapes = sync.OnceValue(func() []shape {
 			{"index", decimal, "The log index that the node had applied."},
 		}},
 		{"Interactive", "A recent interactive transaction.", &explain.Interactive{}},
+		{"Call", "A request of a caller to a service.", &explain.Call{}},
 		{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
 			{"kind", "string", "CHANGED or EXISTING."},
 			{"token", "string", "The value for --resume to continue after this event; empty if EXISTING."},

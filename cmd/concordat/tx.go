@@ -254,6 +254,14 @@ func explanationText(e *explain.Explanation) *text {
 		t.row("  caller", i.Caller)
 		t.row("  duration", explain.SecondsText(i.Seconds))
 		t.row("  retries", i.Retries)
+
+		heading("Calls of its last run", len(i.Calls))
+		if i.OmittedCalls > 0 {
+			t.line("  (%d earlier not shown)", i.OmittedCalls)
+		}
+		for _, call := range i.Calls {
+			t.row("  "+call.Service, call.Result(), explain.SecondsText(call.Seconds))
+		}
 	}
 	heading("What happened", len(e.Timeline))
 	for _, m := range e.Timeline {

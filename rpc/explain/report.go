@@ -3,6 +3,7 @@ package explain
 import (
 	"context"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"time"
@@ -28,6 +29,34 @@ type Interactive struct {
 	Participant string    `json:"participant,omitempty"` // Where that happened.
 
 	Participants []string `json:"participants,omitempty"` // Its databases and other participants. After a rollback: those where it had prepared work, or failed.
+
+	Calls        []Call `json:"calls,omitempty"`         // After a rollback: the last 16 calls of its last run, oldest first.
+	OmittedCalls uint32 `json:"omitted_calls,omitempty"` // The number of calls before those.
+}
+
+// Call is a caller's request to a service. The field comments appear in docs/reference/cli.md.
+type Call struct {
+	Service string  `json:"service"` // Its name, or else its host.
+	Status  uint32  `json:"status"`  // The HTTP status, or its equivalent for an RPC; 0 if no response arrived.
+	Seconds float64 `json:"seconds"` // How long the caller waited.
+}
+
+// Result completes a sentence whose subject is the service.
+func (c Call) Result() string {
+	if c.Status == 0 {
+		return "did not answer"
+	}
+	return fmt.Sprint("answered ", c.Status)
+}
+
+// lastFailedCall describes the last call that did not succeed, or returns "".
+func (i *Interactive) lastFailedCall() string {
+	for _, call := range slices.Backward(i.Calls) {
+		if call.Status == 0 || call.Status >= http.StatusBadRequest {
+			return call.Service + " " + call.Result()
+		}
+	}
+	return ""
 }
 
 // ListInteractive returns recent interactive transactions, newest first, and whether the limit has left some out.
@@ -46,6 +75,10 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 		ID: t.GetId(), State: Unknown, Name: r.GetName(), Caller: t.GetCaller(), Ended: t.GetEndedAt().AsTime(),
 		Seconds: r.GetDuration().AsDuration().Seconds(), Retries: r.GetRetries(),
 		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(), Participants: t.GetParticipants(),
+		OmittedCalls: r.GetOmittedCalls(),
+	}
+	for _, call := range r.GetCalls() {
+		out.Calls = append(out.Calls, Call{Service: call.GetService(), Status: call.GetStatus(), Seconds: call.GetDuration().AsDuration().Seconds()})
 	}
 
 	switch {
@@ -106,7 +139,8 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	pb.Report_SECOND_CALL: {
 		"a second call",
 		"Two calls used one database. Each had its own transaction there, so the second would not have seen the work of the first. If both go to one service, " +
-			"turn on the transaction's option 'hold'. If two services share the database, or one calls back, let a single service do that work.",
+			"turn on the transaction's option 'hold'. If two services share the database, or one calls back, let a single service do that work. " +
+			"A client or proxy may also have repeated a call after a timeout. The application's error has the details.",
 	},
 	pb.Report_MISSING_RECEIPT: {
 		"a call that did not join the transaction",
@@ -134,7 +168,7 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	pb.Report_UNAVAILABLE: {
 		"a database or service that could not take part",
 		"A database could not be reached, or refused to begin or prepare a branch: 'concordat doctor' checks the databases. Or a service did not answer, " +
-			"or refused the call because its CONCORDAT_SIGNING_KEYS differ. The application's error has the details.",
+			"or refused the call because of its route's options or its CONCORDAT_SIGNING_KEYS. The application's error has the details.",
 	},
 	pb.Report_ABANDONED: {
 		"a caller that left a prepared branch",
@@ -165,6 +199,7 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	case isRolledBack:
 		e.State = RolledBack
 		e.Summary = "its caller reports that it rolled back because of " + cause + "." +
+			IfSet(" The service %s.", e.Interactive.lastFailedCall()) +
 			IfSet(" The work that it had prepared in %s is undone.", strings.Join(t.GetParticipants(), ", "))
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id can be used again")
 		e.Advice = nil

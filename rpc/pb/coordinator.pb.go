@@ -803,7 +803,11 @@ type Report struct {
 	// Why the latest failed run failed. A transaction that committed after a retry has one too.
 	Failure Report_Failure `protobuf:"varint,4,opt,name=failure,proto3,enum=concordat.v1.Report_Failure" json:"failure,omitempty"`
 	// The participant at which that happened, if it was in a database.
-	Participant   string `protobuf:"bytes,5,opt,name=participant,proto3" json:"participant,omitempty"`
+	Participant string `protobuf:"bytes,5,opt,name=participant,proto3" json:"participant,omitempty"`
+	// The last 16 calls of the last run, in the order in which they began. The cluster ignores them in a Submit.
+	Calls []*Report_Call `protobuf:"bytes,6,rep,name=calls,proto3" json:"calls,omitempty"`
+	// The number of that run's earlier calls, which are not listed.
+	OmittedCalls  uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -871,6 +875,20 @@ func (x *Report) GetParticipant() string {
 		return x.Participant
 	}
 	return ""
+}
+
+func (x *Report) GetCalls() []*Report_Call {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+func (x *Report) GetOmittedCalls() uint32 {
+	if x != nil {
+		return x.OmittedCalls
+	}
+	return 0
 }
 
 type ReportRequest struct {
@@ -4517,6 +4535,70 @@ func (*AnnounceResponse) Descriptor() ([]byte, []int) {
 	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{56}
 }
 
+// Call is a request of the caller to a service. It has no path, body or error text, which may be personal data.
+type Report_Call struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name in the service's response, or else the host. The cluster keeps its first 64 characters.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// The HTTP status, or its equivalent for an RPC; 0 if no response arrived.
+	Status uint32 `protobuf:"varint,2,opt,name=status,proto3" json:"status,omitempty"`
+	// How long the caller waited for the response.
+	Duration      *durationpb.Duration `protobuf:"bytes,3,opt,name=duration,proto3" json:"duration,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Report_Call) Reset() {
+	*x = Report_Call{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Report_Call) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Report_Call) ProtoMessage() {}
+
+func (x *Report_Call) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Report_Call.ProtoReflect.Descriptor instead.
+func (*Report_Call) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 0}
+}
+
+func (x *Report_Call) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *Report_Call) GetStatus() uint32 {
+	if x != nil {
+		return x.Status
+	}
+	return 0
+}
+
+func (x *Report_Call) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_coordinator_proto_rawDesc = "" +
@@ -4549,13 +4631,19 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xec\x03\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xb3\x05\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
 	"\aretries\x18\x03 \x01(\rR\aretries\x126\n" +
 	"\afailure\x18\x04 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
-	"\vparticipant\x18\x05 \x01(\tR\vparticipant\"\xa2\x02\n" +
+	"\vparticipant\x18\x05 \x01(\tR\vparticipant\x12/\n" +
+	"\x05calls\x18\x06 \x03(\v2\x19.concordat.v1.Report.CallR\x05calls\x12#\n" +
+	"\romitted_calls\x18\a \x01(\rR\fomittedCalls\x1ao\n" +
+	"\x04Call\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
+	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
+	"\bduration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\"\xa2\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -4930,7 +5018,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                             // 0: concordat.v1.Wait
 	(Results)(0),                          // 1: concordat.v1.Results
@@ -4996,136 +5084,139 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*StateHashResponse)(nil),             // 61: concordat.v1.StateHashResponse
 	(*AnnounceRequest)(nil),               // 62: concordat.v1.AnnounceRequest
 	(*AnnounceResponse)(nil),              // 63: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),           // 64: google.protobuf.Duration
-	(Outcome)(0),                          // 65: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),         // 66: google.protobuf.Timestamp
-	(*Reason)(nil),                        // 67: concordat.v1.Reason
-	(Vote)(0),                             // 68: concordat.v1.Vote
-	(Settled)(0),                          // 69: concordat.v1.Settled
-	(State)(0),                            // 70: concordat.v1.State
-	(*Attempt)(nil),                       // 71: concordat.v1.Attempt
-	(*Alert)(nil),                         // 72: concordat.v1.Alert
-	(*BranchRef)(nil),                     // 73: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),           // 74: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),           // 75: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),          // 76: concordat.v1.ListPreparedResponse
+	(*Report_Call)(nil),                   // 64: concordat.v1.Report.Call
+	(*durationpb.Duration)(nil),           // 65: google.protobuf.Duration
+	(Outcome)(0),                          // 66: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 67: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 68: concordat.v1.Reason
+	(Vote)(0),                             // 69: concordat.v1.Vote
+	(Settled)(0),                          // 70: concordat.v1.Settled
+	(State)(0),                            // 71: concordat.v1.State
+	(*Attempt)(nil),                       // 72: concordat.v1.Attempt
+	(*Alert)(nil),                         // 73: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 74: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 75: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),           // 76: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),          // 77: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	7,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	64, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	65, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	11, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	65, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	64, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	66, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	65, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
-	11, // 7: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	16, // 8: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	66, // 9: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	65, // 10: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
-	11, // 11: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	67, // 12: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	23, // 13: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	65, // 14: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	68, // 15: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	67, // 16: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	69, // 17: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	64, // 18: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	70, // 19: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	65, // 20: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	67, // 21: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	22, // 22: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 23: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	71, // 24: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	71, // 25: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	66, // 26: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	66, // 27: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	66, // 28: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 29: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	70, // 30: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 31: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	64, // 32: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	23, // 33: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	70, // 34: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	5,  // 35: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	23, // 36: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	72, // 37: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	73, // 38: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	73, // 39: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	6,  // 40: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	35, // 41: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	71, // 42: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	74, // 43: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	40, // 44: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	49, // 45: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	43, // 46: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	66, // 47: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	43, // 48: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	46, // 49: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	66, // 50: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	42, // 51: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	57, // 52: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	40, // 53: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	8,  // 54: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	17, // 55: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	18, // 56: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	24, // 57: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	26, // 58: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	20, // 59: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	9,  // 60: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	12, // 61: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	14, // 62: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	21, // 63: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	28, // 64: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	34, // 65: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	37, // 66: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	39, // 67: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	50, // 68: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	75, // 69: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	52, // 70: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	53, // 71: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	54, // 72: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	44, // 73: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	47, // 74: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	48, // 75: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	55, // 76: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	58, // 77: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	60, // 78: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	30, // 79: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	32, // 80: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	62, // 81: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	23, // 82: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	23, // 83: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	19, // 84: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	25, // 85: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	27, // 86: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	23, // 87: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	10, // 88: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	13, // 89: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	15, // 90: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	23, // 91: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	29, // 92: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	36, // 93: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	38, // 94: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	41, // 95: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	51, // 96: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	76, // 97: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	42, // 98: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 99: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 100: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	45, // 101: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	42, // 102: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	42, // 103: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	56, // 104: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	59, // 105: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	61, // 106: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	31, // 107: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	33, // 108: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	63, // 109: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	82, // [82:110] is the sub-list for method output_type
-	54, // [54:82] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	64, // 7: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
+	11, // 8: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	16, // 9: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	67, // 10: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	66, // 11: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	11, // 12: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	68, // 13: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	23, // 14: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	66, // 15: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	69, // 16: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	68, // 17: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	70, // 18: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	65, // 19: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	71, // 20: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	66, // 21: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	68, // 22: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	22, // 23: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 24: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	72, // 25: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	72, // 26: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	67, // 27: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	67, // 28: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	67, // 29: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 30: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	71, // 31: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 32: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	65, // 33: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	23, // 34: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	71, // 35: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	5,  // 36: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	23, // 37: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	73, // 38: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	74, // 39: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	74, // 40: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	6,  // 41: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	35, // 42: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	72, // 43: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	75, // 44: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	40, // 45: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	49, // 46: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	43, // 47: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	67, // 48: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	43, // 49: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	46, // 50: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	67, // 51: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	42, // 52: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	57, // 53: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	40, // 54: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	65, // 55: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	8,  // 56: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	17, // 57: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	18, // 58: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	24, // 59: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	26, // 60: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	20, // 61: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	9,  // 62: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	12, // 63: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	14, // 64: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	21, // 65: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	28, // 66: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	34, // 67: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	37, // 68: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	39, // 69: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	50, // 70: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	76, // 71: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	52, // 72: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	53, // 73: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	54, // 74: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	44, // 75: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	47, // 76: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	48, // 77: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	55, // 78: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	58, // 79: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	60, // 80: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	30, // 81: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	32, // 82: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	62, // 83: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	23, // 84: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	23, // 85: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	19, // 86: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	25, // 87: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	27, // 88: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	23, // 89: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	10, // 90: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	13, // 91: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	15, // 92: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	23, // 93: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	29, // 94: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	36, // 95: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	38, // 96: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	41, // 97: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	51, // 98: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	77, // 99: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	42, // 100: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 101: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 102: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	45, // 103: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	42, // 104: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	42, // 105: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	56, // 106: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	59, // 107: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	61, // 108: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	31, // 109: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	33, // 110: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	63, // 111: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	84, // [84:112] is the sub-list for method output_type
+	56, // [56:84] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -5144,7 +5235,7 @@ func file_concordat_v1_coordinator_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   57,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -97,6 +97,8 @@ func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 type Call struct {
 	// Method is the HTTP method, which the signature covers. Empty means GET, and an RPC counts as a POST.
 	Method string
+	// Host identifies the service in the console if its response has no name, as in "seats:8080". It must have no secret.
+	Host string
 	// Header has the application's headers, or the metadata of an RPC, with canonical names. It is not modified.
 	Header http.Header
 	// Send sends the request once, without following redirects. It is called again if no handler has run, because the
@@ -170,7 +172,7 @@ func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 
 func (c Call) internal() request.Call {
 	return request.Call{
-		Method: c.Method, Header: c.Header, Send: sendFunc(c.Send), EndHold: sendFunc(c.EndHold),
+		Method: c.Method, Host: c.Host, Header: c.Header, Send: sendFunc(c.Send), EndHold: sendFunc(c.EndHold),
 		Repeatable: c.Repeatable, Redirects: c.Redirects, CrossOrigin: c.CrossOrigin,
 	}
 }

@@ -49,7 +49,7 @@ func (r Route) internal() request.Route {
 // ServiceConfig configures a [Service]. With the zero value, no route takes part.
 type ServiceConfig struct {
 	// Name lets the service take part in transactions that call it several times; see [WithHold]. It has 1 to 64 of
-	// [A-Za-z0-9._-], is the same in all replicas, and differs from that of every other service.
+	// [A-Za-z0-9._-], is the same in all replicas, and differs from that of every other service. The console shows it too.
 	Name string
 	// MaxHolds limits how many connections of each pool such transactions keep between their calls. If it is nil, the limit
 	// is three quarters of the pool's size, or 8 for a pool without a limit. 0 turns holding off.

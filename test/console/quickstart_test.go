@@ -38,6 +38,7 @@ func TestQuickstart(t *testing.T) {
 	p.press("tbody a")
 	p.shows(rolledBack, "because of an error that its function returned, for instance when a service refused a call.",
 		"The work that it had prepared in payments is undone.", "Databasespayments", "Concordat does not get the text")
+	p.shows("The service seats answered 409.", "payments200", "seats409")
 	p.inspect("quickstart-rollback")
 
 	// The rollback is not in the log, so the list of aborts leads to it.

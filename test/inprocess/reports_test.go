@@ -133,6 +133,23 @@ func TestReportsNameTheirDatabases(t *testing.T) {
 	})
 }
 
+func TestReportedCallsAreBounded(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		hostile := &pb.Report_Call{Service: "\x1b[2J " + strings.Repeat("é", 500), Status: 409, Duration: durationpb.New(-time.Second)}
+		calls := append(slices.Repeat([]*pb.Report_Call{{Service: "payments", Status: 200}}, 19), hostile)
+		env.must(env.report(env.tenant("web", 0), "web-1", &pb.Report{Calls: calls, OmittedCalls: 1}))
+
+		e, err := explain.Transaction(env.ctx(), env.client, "web-1", true)
+		env.must(err)
+		want := explain.Call{Service: "?[2J" + strings.Repeat("?", 60), Status: 409}
+		if got := e.Interactive; len(got.Calls) != 16 || got.OmittedCalls != 5 || got.Calls[15] != want {
+			t.Errorf("the leader has kept %+v", got)
+		}
+	})
+}
+
 // A caller that dies sends no report.
 func TestAbandonedRunsAreListed(t *testing.T) {
 	t.Parallel()

@@ -2,6 +2,7 @@ package sdk
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -11,6 +12,15 @@ import (
 
 // protectedLevel is the weakest isolation level at which the database prevents lost updates by default.
 func protectedLevel(c *C) string { return c.Dialect("repeatable-read", "serializable") }
+
+// advisesOnly asserts a second call whose error has this remedy, and no other.
+func (r Result) advisesOnly(want string) {
+	r.c.Helper()
+	message := r.Fails("second-call", want).Error.Message
+	for _, remedy := range []string{"option hold", "option independent", "longer timeout"} {
+		r.c.Check(remedy == want || !strings.Contains(message, remedy), "the error also advises %q: %s", remedy, message)
+	}
+}
 
 // protectedCall returns a call of the route with that level.
 func protectedCall(c *C, steps ...Step) Step { return Call(c.App.URL+"/"+protectedLevel(c), steps...) }
@@ -193,7 +203,7 @@ var protectedReadCases = []Case{
 		c.Check(!strings.Contains(message, "option hold"), "a hold cannot help: %s", message)
 
 		// If the caller comes first, the service cannot tell whose branch it has met.
-		c.Transaction(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "a service and the caller", "the route's option independent", "in a caller")
+		c.Transaction(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "the caller", "same database", "the route's option independent", "in a caller")
 
 		z, route := c.Row("b"), c.App.URL+"/independent"
 		c.Transaction(independent, Call(route, y.Add(1)), z.Add(1)).OK()
@@ -211,13 +221,59 @@ var protectedReadCases = []Case{
 			c.Check(strings.Count(message, advice) == 1, "want %q once: %s", advice, message)
 		}
 	}},
+	{Name: "L3/advice: two calls that reach one service need only a hold", Once: true, Run: func(c *C) {
+		x, other := c.Row("a"), stock(c)
+		write := c.Call(x.Add(1))
+		for _, calls := range [][]Step{{write, write}, {other.Call(write, write)}, {other.Call(write), write}, {write, other.Call(write)}} {
+			c.Script(Transaction(calls...).With("max_retries", 0)).advisesOnly("option hold")
+			x.Unlocked()
+			c.Holding(calls...).OK()
+		}
+		x.Is(108)
+
+		c.Transaction(protectedCall(c, x.Read()), write).advisesOnly("option hold")
+	}},
+	{Name: "L3/advice: a call that is repeated after a timeout needs a longer one", Once: true, Run: func(c *C) {
+		// The first of each two responses comes too late. Either the gateway repeats that call, or the client does.
+		repeats := c.Listen(func(request *Message) *Message {
+			c.Forward(request)
+			return c.Forward(request)
+		})
+		var calls atomic.Int64
+		givesUp := c.Listen(func(request *Message) *Message {
+			response := c.Forward(request)
+			if calls.Add(1)%2 == 1 {
+				return Reply(http.StatusGatewayTimeout)
+			}
+			return response
+		})
+		waits := c.Listen(c.Forward)
+
+		for _, hold := range []bool{false, true} {
+			run := func(steps ...Step) Result {
+				return c.Script(Transaction(steps...).With("hold", hold).With("max_retries", 0))
+			}
+			write := func(gateway string) Step { return Call(gateway, c.Row("b").Add(1)) }
+
+			run(write(repeats)).advisesOnly("longer timeout")
+			run(c.Row("a").Add(1), Try(write(givesUp)), write(givesUp)).advisesOnly("longer timeout")
+
+			// The caller's own branch might be the first one too.
+			run(c.Row("a").Add(1), write(repeats)).Fails("second-call", "longer timeout", "same database")
+
+			x := c.Row("b")
+			run(Call(waits, x.Add(1))).OK()
+			x.Is(101)
+		}
+	}},
 	{Name: "L3/advice: two services on one database", Once: true, Run: func(c *C) {
 		x, y, other := c.Row("a"), c.Row("a"), stock(c)
 		for _, hold := range []bool{false, true} {
 			both := Transaction(c.Call(x.Add(1)), other.Call(y.Add(1))).With("hold", hold).With("max_retries", 0)
 			message := c.Script(both).Fails("second-call", "same database", "the route's option independent", "can lose updates").Error.Message
 			c.Check(!strings.Contains(strings.ToLower(message), "retr"), "a retry cannot help: %s", message)
-			c.Check(!hold || !strings.Contains(message, "option hold"), "it is set already: %s", message)
+			c.Check(!strings.Contains(message, "option hold"), "a hold cannot help: %s", message)
+			c.Check(hold || strings.Contains(message, "services "+ServiceName+" and stock"), "the services are not named: %s", message)
 
 			c.Script(Transaction(Call(c.App.URL+"/independent", x.Add(1)), Call(other.URL+"/independent", y.Add(1))).With("hold", hold)).OK()
 		}

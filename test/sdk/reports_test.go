@@ -3,6 +3,7 @@ package sdk
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -14,6 +15,12 @@ import (
 type callerReport struct {
 	Name, Duration, Failure, Participant string
 	Retries                              int
+
+	Calls []struct {
+		Service, Duration string
+		Status            int
+	}
+	OmittedCalls int `json:"omitted_calls"`
 }
 
 // lastReport returns the report in the last Submit or Report. It fails on a further field, which could carry data of
@@ -65,6 +72,36 @@ var reportCases = []Case{
 
 		accepted := c.ToNode(requests[0])
 		c.Check(accepted != nil && accepted.Status == 200, "the node does not accept the report: %v", accepted)
+	}},
+	{Name: "L14/a rollback lists the calls of its last run, without their paths", Once: true, Run: func(c *C) {
+		silent := c.Listen(func(*Message) *Message { return nil })
+		misnamed := c.Listen(func(*Message) *Message { return Reply(200, "none;service=<secret>") })
+		conflict := c.InRun(1, c.Replies(409, "failed conflict"))
+
+		p := proxy(c, nil)
+		p.transaction(conflict, Call(misnamed+"/secret?secret"), Try(Call(silent+"/secret")), c.Call(Sleep(50*time.Millisecond), Fail(409))).Fails("other").Ran(2)
+		calls := p.lastReport(report).Calls
+
+		var got []string
+		for _, call := range calls {
+			got = append(got, fmt.Sprint(call.Service, " ", call.Status))
+		}
+		host := func(url string) string { return strings.TrimPrefix(url, "http://") }
+		if want := []string{host(misnamed) + " 200", host(silent) + " 0", ServiceName + " 409"}; !slices.Equal(got, want) {
+			c.Fatalf("want the calls %q, got %q", want, got)
+		}
+		took, err := time.ParseDuration(calls[2].Duration)
+		c.Check(err == nil && between(took, 45*time.Millisecond, Timeout), "the last call took %s", calls[2].Duration)
+	}},
+	{Name: "L14/a rollback lists at most 16 calls, and a Submit none", Once: true, Run: func(c *C) {
+		x, p, succeeds := c.Row("a"), proxy(c, nil), c.Replies(200, "none")
+		p.transaction(append(slices.Repeat([]Step{succeeds}, 17), c.Replies(402, "none"))...).Fails("other")
+		r := p.lastReport(report)
+		c.Check(len(r.Calls) == 16 && r.Calls[15].Status == 402 && r.OmittedCalls == 2, "%+v", r)
+
+		p.transaction(c.InRun(1, c.Replies(409, "failed conflict")), succeeds, x.Add(1)).OK()
+		c.Check(p.lastReport(submit).Calls == nil, "the Submit has calls")
+		x.Is(101)
 	}},
 	{Name: "L14/the cluster can name the databases of a rollback", Once: true, Run: func(c *C) {
 		p := proxy(c, nil)

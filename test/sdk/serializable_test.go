@@ -269,7 +269,7 @@ var serializableCases = []Case{
 	}},
 	{Name: "L17/a second call needs a hold, even to read", Layer: DatabaseRule, Run: func(c *C) {
 		read := c.CallSerializable(newLoneRow(c, "a").read())
-		c.Script(Serializable(read, read)).Fails("second-call", "option hold", "serializable")
+		c.Script(Serializable(read, read)).Fails("second-call", "option hold")
 		c.Script(Serializable(read, read).With("hold", true)).OK("100", "100")
 	}},
 	{Name: "L17/payloads and independent work are refused", Layer: ProtocolRule, Run: func(c *C) {

@@ -15,6 +15,7 @@ import (
 	"cmp"
 	"context"
 	"net/http"
+	"path"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -206,7 +207,8 @@ func withHeader(ctx context.Context, header http.Header) context.Context {
 }
 
 func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
-	c := concordat.Call{Method: http.MethodPost, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
+	host := path.Base(conn.Target()) // without the resolver, as in dns:///seats:443
+	c := concordat.Call{Method: http.MethodPost, Host: host, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
 	c.Send = func(ctx context.Context, try concordat.Try) concordat.Reply {
 		var trailer metadata.MD
 		err = invoke(withHeader(ctx, try.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)

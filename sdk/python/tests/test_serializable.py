@@ -84,4 +84,4 @@ def test_a_failed_request_confirms_nothing_while_a_call_is_open(service: Service
     calling = begin(service, tickets=tickets)
     with calling.context(), OutgoingCall():
         calling.end(404)
-    assert calling.receipts.startswith("none;sig=")
+    assert calling.receipts.startswith("none;service=")

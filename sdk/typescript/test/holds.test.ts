@@ -260,7 +260,7 @@ test("a failed call that has lost its connection asks about its reads on another
     );
 
     const { headers } = await fetch(url, { headers: signed("GET", run) });
-    assert.match(headers.get("concordat-receipts") ?? "", /^none;sig/);
+    assert.match(headers.get("concordat-receipts") ?? "", /^none;service=orders;leaf;sig/);
     assert.match(log.join(), /ROLLBACK,SELECT concordat.protected_reads/);
     assert.equal(pool.idleCount, 1);
   }

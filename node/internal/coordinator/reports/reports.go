@@ -32,6 +32,8 @@ const (
 
 	maxReportName     = 100 // characters
 	maxReportDuration = 24 * time.Hour
+	maxReportCalls    = 16
+	maxCallService    = 64 // bytes
 )
 
 // Deps is what a Store needs.
@@ -98,12 +100,9 @@ func (s *Store) NoteRelease(caller *access.Caller, id string, participants []str
 	s.released.Add(caller.String(), r)
 }
 
-// Clean returns the valid parts of a report. The result has a bounded size, and is safe to print on a terminal.
+// Clean returns the valid parts of a report, without its calls. The result has a bounded size, and is safe to print on a terminal.
 func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
-	clean := &pb.Report{Name: cleanName(r.GetName()), Retries: r.GetRetries()}
-	if d := r.GetDuration().AsDuration(); r.GetDuration() != nil && d >= 0 && d <= maxReportDuration {
-		clean.Duration = durationpb.New(d)
-	}
+	clean := &pb.Report{Name: cleanName(r.GetName()), Duration: cleanDuration(r.GetDuration()), Retries: r.GetRetries()}
 	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known && r.GetFailure() != pb.Report_ABANDONED {
 		clean.Failure = r.GetFailure()
 	}
@@ -112,6 +111,34 @@ func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
 		clean.Participant = name
 	}
 	return clean
+}
+
+// cleanCalls is like Clean for the calls of a report. It keeps the last ones.
+func cleanCalls(r *pb.Report) (calls []*pb.Report_Call, omitted uint32) {
+	excess := max(0, len(r.GetCalls())-maxReportCalls)
+	for _, call := range r.GetCalls()[excess:] {
+		calls = append(calls, &pb.Report_Call{Service: cleanService(call.GetService()), Status: call.GetStatus(), Duration: cleanDuration(call.GetDuration())})
+	}
+	return calls, r.GetOmittedCalls() + uint32(excess)
+}
+
+// cleanService returns the start of a service's name or host, as one word of printable ASCII.
+func cleanService(name string) string {
+	clean := []byte(name[:min(len(name), maxCallService)])
+	for i, c := range clean {
+		if c < '!' || c > '~' {
+			clean[i] = '?'
+		}
+	}
+	return string(clean)
+}
+
+// cleanDuration returns nil for a duration that is missing or implausible.
+func cleanDuration(d *durationpb.Duration) *durationpb.Duration {
+	if d == nil || d.AsDuration() < 0 || d.AsDuration() > maxReportDuration {
+		return nil
+	}
+	return durationpb.New(d.AsDuration())
 }
 
 // cleanName returns the end of a name, with a replacement for each character that is not printable.
@@ -133,6 +160,7 @@ func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report
 	}
 
 	r := &reported{id: id, caller: caller.String(), report: s.Clean(caller, report), endedAt: time.Now()}
+	r.report.Calls, r.report.OmittedCalls = cleanCalls(report)
 	r.participants = s.released.Newest(r.caller, func(run release) bool { return run.id == id }).participants
 
 	s.Clients.NoteFailureAt(caller, r.report.GetParticipant())

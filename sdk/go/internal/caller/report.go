@@ -14,7 +14,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-const maxReportedName = 100 // characters
+const (
+	maxReportedName  = 100 // characters
+	maxReportedCalls = 16
+)
 
 var (
 	failureNames = map[error]string{
@@ -80,6 +83,16 @@ func (t *transaction) report() *cluster.Report {
 	return &cluster.Report{Name: t.shortName(), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure}
 }
 
+func (t *transaction) reportWithCalls() *cluster.Report {
+	report, calls := t.report(), t.lastCalls.Calls()
+	report.OmittedCalls = max(0, len(calls)-maxReportedCalls)
+
+	for _, call := range calls[report.OmittedCalls:] {
+		report.Calls = append(report.Calls, cluster.CallReport{Service: call.Service(), Status: call.Status, Duration: cluster.Seconds(call.Duration())})
+	}
+	return report
+}
+
 // reportRollback sends the report if the cluster knows nothing else about the end of the transaction.
 func (t *transaction) reportRollback(ctx context.Context) {
 	st := t.unlogged
@@ -88,8 +101,8 @@ func (t *transaction) reportRollback(ctx context.Context) {
 	}
 
 	if canceled(ctx) {
-		go t.cluster.Report(ctx, st, t.ID, t.report())
+		go t.cluster.Report(ctx, st, t.ID, t.reportWithCalls())
 	} else {
-		t.cluster.Report(ctx, st, t.ID, t.report()) // the process may be about to exit
+		t.cluster.Report(ctx, st, t.ID, t.reportWithCalls()) // the process may be about to exit
 	}
 }

@@ -41,6 +41,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	onePhase := t.OnePhase && !t.ChosenID // only the cluster's log makes an id an idempotency key
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
+	t.lastCalls = &r.Calls.Log
 
 	retry, err := t.work(ctx, r, f, func(own error) {
 		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {

@@ -30,6 +30,7 @@ type transaction struct {
 	committed   bool
 	unlogged    *cluster.Status       // with which the last run began, if it was rolled back without an entry in the log
 	lastFailure cluster.FailureReport // of the last run that failed
+	lastCalls   *wire.CallLog         // of the last run
 }
 
 // isSerializable reports whether the transaction must be serializable across databases (L17).

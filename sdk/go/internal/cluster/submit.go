@@ -33,6 +33,17 @@ type Report struct {
 	Duration string `json:"duration"`
 	Retries  int    `json:"retries"`
 	FailureReport
+
+	// A Submit has neither.
+	Calls        []CallReport `json:"calls,omitempty"`
+	OmittedCalls int          `json:"omitted_calls,omitempty"`
+}
+
+// CallReport describes a call of the last run.
+type CallReport struct {
+	Service  string `json:"service"`
+	Status   int    `json:"status"`
+	Duration string `json:"duration"`
 }
 
 // FailureReport says why and where a run has failed.

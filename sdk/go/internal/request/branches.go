@@ -30,6 +30,7 @@ type Branches struct {
 	isolation   string // that the route or the transaction's function has declared
 	independent bool
 	usedPool    bool
+	usedSeveral bool
 }
 
 func newBranches(scope *branch.Scope, turns *localtx.Turns, effects *Effects, config Config) *Branches {
@@ -61,6 +62,7 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
 	bs.usedPool, options.Independent, options.Declared = true, bs.independent, bs.isolation
+	bs.usedSeveral = len(bs.list) > 0
 	bs.mu.Unlock()
 
 	if bs.hold != nil {
@@ -110,6 +112,12 @@ func (bs *Branches) hasUsedPool() bool {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
 	return bs.usedPool
+}
+
+func (bs *Branches) hasUsedSeveralPools() bool {
+	bs.mu.Lock()
+	defer bs.mu.Unlock()
+	return bs.usedSeveral
 }
 
 // Independent allows branches beside others of the run in the same database.

@@ -17,9 +17,12 @@ import (
 
 // Calls makes the calls of a request to other services, and collects their receipts and tickets. It is safe for concurrent use.
 type Calls struct {
+	Log wire.CallLog
+
 	sender          hold.Sender
 	turns           *localtx.Turns
 	effects         *Effects
+	usedPool        func() bool
 	test, inService bool
 
 	remotes    hold.Remotes
@@ -29,8 +32,8 @@ type Calls struct {
 	unconfirmed atomic.Bool // see serializable.go
 }
 
-func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, config Config) *Calls {
-	cs := &Calls{turns: turns, effects: effects, test: config.Test, inService: config.inService(), turn: make(chan struct{}, 1)}
+func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, usedPool func() bool, config Config) *Calls {
+	cs := &Calls{turns: turns, effects: effects, usedPool: usedPool, test: config.Test, inService: config.inService(), turn: make(chan struct{}, 1)}
 	cs.sender = hold.Sender{Scope: scope, Header: config.Run, Keys: config.Keys, InjectTrace: config.InjectTrace}
 	cs.sender.Holding = config.Run.Hold && !cs.inService // a service's Holder decides
 	return cs
@@ -38,7 +41,7 @@ func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, confi
 
 // Call is a call to a service. Package concordat documents its fields.
 type Call struct {
-	Method        string
+	Method, Host  string
 	Header        http.Header
 	Send, EndHold wire.SendFunc
 	Repeatable    bool
@@ -136,9 +139,12 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 	}
 
 	tickets := cs.remotes.Known()
+	logEnd := cs.Log.Begin(c.Host)
 	reply, response, err := hold.Exchange{
 		From: &cs.sender, Send: c.Send, Method: c.Method, Header: c.Header, Repeatable: c.Repeatable || cs.sender.Holding, Tickets: tickets,
 	}.Run(ctx)
+	logEnd(reply.Status, response)
+
 	if gaveUp := (*wire.Failure)(nil); errors.As(err, &gaveUp) {
 		return 0, cs.fail(gaveUp, reply, "")
 	} else if err != nil {
@@ -175,7 +181,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 
 // fail records a failure that a response has caused, and adds that response to its message.
 func (cs *Calls) fail(f *wire.Failure, reply wire.Reply, reason string) error {
-	return cs.sender.Failures.Fail(f.Describe(reply, reason, cs.sender.SecondCallAdvice, cs.sender.Holding))
+	return cs.sender.Failures.Fail(f.Describe(reply, reason))
 }
 
 // callResult is what a call adds to the run.
@@ -196,7 +202,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 
 	switch {
 	case verb == "failed":
-		return callResult{}, wire.ParseFailure(response, cs.sender.SecondCallAdvice)
+		return callResult{}, wire.ParseFailure(response, func(participant string) string { return cs.secondCallAdvice(participant, response) })
 	case reply.IsRefusal():
 		return callResult{}, wire.RollbackOnly("the service has refused to join the transaction", nil)
 	case response.Malformed:
@@ -214,6 +220,19 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 		return callResult{}, missingReceipt()
 	}
 	return callResult{reply.Receipts[0], receipts, response.Tickets, response.ReadOnly}, nil
+}
+
+// secondCallAdvice returns the remedy from whoever knows most about the second call that a response reports.
+func (cs *Calls) secondCallAdvice(participant string, response wire.Response) string {
+	own := wire.OwnWork{InCaller: !cs.inService, AskedToHold: cs.sender.Header.Hold, UsedPool: cs.usedPool()}
+	if advice := cs.Log.AdviceAfterSecondCall(participant, own); advice != "" {
+		return advice
+	}
+
+	if serviceKnowsMore := cs.sender.Holding || !response.Leaf; serviceKnowsMore && response.Reason != "" {
+		return "A service reports: " + response.Reason
+	}
+	return cs.sender.SecondCallAdvice
 }
 
 func missingReceipt() *wire.Failure {
@@ -243,7 +262,7 @@ func (cs *Calls) writeAfterProtectedRead() *wire.Failure {
 			if cs.sender.Header.Hold {
 				problem += ". " + wire.AdviceFailedCall
 			}
-			return wire.SecondCall(participant, problem, cs.sender.SecondCallAdvice)
+			return wire.SecondCall(participant, problem, cs.Log.AdviceAfterProtectedRead(participant))
 		}
 	}
 	return nil

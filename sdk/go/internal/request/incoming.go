@@ -17,6 +17,7 @@ var HasWrapped atomic.Bool
 // Package concordat documents the methods, as those of IncomingRequest.
 type Incoming struct {
 	request      *Request
+	service      string // its name; may be empty
 	method, path string
 	route        *routeEntry
 	pattern      string

@@ -62,13 +62,13 @@ func Start(ctx context.Context, config Config) *Request {
 		Failures: r.Failures, Reads: &branch.ProtectedReads{WriteMayFollow: r.writeMayFollow},
 	}
 	if config.Run.Hold {
-		scope.SecondCallAdvice = wire.AdviceSameDatabase
+		scope.SecondCallAdvice = wire.AdviceRepeatedOrShared
 	}
 
 	turns := localtx.NewTurns(ctx, r.ID, r.Failures)
 	r.Effects = &Effects{turns: turns, failures: r.Failures}
 	r.Branches = newBranches(scope, turns, r.Effects, config)
-	r.Calls = newCalls(scope, turns, r.Effects, config)
+	r.Calls = newCalls(scope, turns, r.Effects, r.Branches.hasUsedPool, config)
 	r.scope = r.Branches.scope
 
 	// A handler that hangs must not keep its locks.

@@ -38,6 +38,7 @@ type Joined interface {
 
 // A Service joins the transactions of its callers. It is safe for concurrent use.
 type Service struct {
+	name   string
 	keys   wire.Keys
 	router *router
 	holder *hold.Holder
@@ -46,7 +47,7 @@ type Service struct {
 
 // NewService returns an error for an invalid option.
 func NewService(config ServiceConfig) (_ *Service, err error) {
-	s := &Service{tracer: wire.OrNoTracer(config.Tracer)}
+	s := &Service{name: config.Name, tracer: wire.OrNoTracer(config.Tracer)}
 	if s.keys, err = wire.LoadKeys(config.SigningKeys); err != nil {
 		return nil, err
 	}
@@ -130,7 +131,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 	traced, endSpan := s.tracer.Start(ctx, "concordat.request", headers)
 	r := Start(traced, Config{Run: run, Keys: s.keys, Incoming: &signed, InjectTrace: s.tracer.Inject})
-	in := &Incoming{request: r, method: method, path: path, route: route, endSpan: endSpan}
+	in := &Incoming{request: r, service: s.name, method: method, path: path, route: route, endSpan: endSpan}
 
 	err = in.enterHold(s.holder)
 	if err == nil && run.End == "" {

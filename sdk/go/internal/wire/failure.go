@@ -107,11 +107,11 @@ func (f *Failure) Response() Response {
 	return Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant(), Reason: f.reason()}
 }
 
-// ParseFailure is the inverse of Failure.Response. advice is as for SecondCall.
-func ParseFailure(response Response, advice string) (f *Failure) {
+// ParseFailure is the inverse of Failure.Response. advice returns the remedy for a second call.
+func ParseFailure(response Response, advice func(participant string) string) (f *Failure) {
 	switch kind, detail, _ := strings.Cut(strings.TrimPrefix(response.Value, "failed "), " "); {
 	case kind == "second-call" && ValidParticipant(detail):
-		return SecondCall(detail, "would need a second database transaction for this call", advice)
+		return SecondCall(detail, "would need a second database transaction for this call", advice(detail))
 	case kind == "conflict":
 		f = Conflict(detail, nil)
 	case kind == "missing-receipt":

@@ -18,6 +18,9 @@ type Response struct {
 
 	Serializable bool // the receipts and tickets cover all that the request has read, and their branches are validated
 
+	Service string // the name of the service that answers; may be empty
+	Leaf    bool   // that service has made no call, and has used at most one pool
+
 	Malformed bool // Reads or Tickets could not be parsed
 }
 
@@ -71,6 +74,12 @@ func (r Response) String() string {
 			text += ";read-only"
 		}
 	}
+	if r.Service != "" {
+		text += ";service=" + r.Service
+		if r.Leaf {
+			text += ";leaf"
+		}
+	}
 	if reason := Printable(r.Reason); reason != "" {
 		text += ";reason=" + reasonEncoder.Replace(reason)
 	}
@@ -84,6 +93,9 @@ func ParseResponse(text string) Response {
 	r.Serializable = parameters["serializable"] != nil
 	if name := strings.Join(parameters["participant"], ","); ValidParticipant(name) {
 		r.Participant = name
+	}
+	if name := strings.Join(parameters["service"], ","); ValidServiceName(name) {
+		r.Service, r.Leaf = name, parameters["leaf"] != nil
 	}
 	r.Reason = Printable(reasonDecoder.Replace(strings.Join(parameters["reason"], " ")))
 

@@ -1,15 +1,20 @@
 package wire
 
-import "strings"
-
 // The remedy for a second call depends on why it was not served by a hold. A request that was not asked to hold cannot tell
-// which service has made the first call, so its advice has both cases.
+// which service has made the first call, so its advice has both cases. A [CallLog] often can.
 const (
 	AdviceHold = "If both calls go to one service, set the option hold on the caller's transaction (in Go: concordat.WithHold); " +
-		"every service on the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not help"
-	AdviceMaxHolds     = "This service has max holds 0; raise ServiceConfig.MaxHolds. If another service or the caller uses the same database, that does not help"
-	AdviceCallBack     = "This is a call-back to a service that is waiting for its own call. Pass the data with that call, or call after its response. Otherwise"
-	AdviceSameDatabase = "Two services, a service and the caller, or two pools use the same database, and a hold cannot join them"
+		"every service on the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not help" + adviceIndependent
+	AdviceMaxHolds     = "This service has max holds 0; raise ServiceConfig.MaxHolds. If another service or the caller uses the same database, that does not help" + adviceIndependent
+	AdviceCallBack     = "This is a call-back to a service that is waiting for its own call. Pass the data with that call, or call after its response. Otherwise" + adviceIndependent
+	AdviceSameDatabase = "Two services, a service and the caller, or two pools use the same database, and a hold cannot join them" + adviceIndependent
+
+	adviceOnlyHold = "Set the option hold on the caller's transaction (in Go: concordat.WithHold), " +
+		"so that a service runs all its calls in one database transaction; every service on the way must allow holds"
+	adviceRepeated = "A client or proxy has repeated a call that was already being served. Give that call a longer timeout, or turn off its retries"
+
+	AdviceRepeatedOrShared = "If only this service uses that database, a client or proxy has repeated a call: give it a longer timeout. " +
+		"If another service, the caller or a second pool uses the same database" + adviceIndependent
 
 	AdviceFailedCall = "A failed call may have ended the hold of a service behind it; in that case, run the whole transaction again"
 
@@ -21,21 +26,15 @@ const (
 
 // SecondCall returns a failure of that kind. advice is the one of the constants above that fits the request.
 func SecondCall(participant, problem, advice string) *Failure {
-	return &Failure{Kind: ErrSecondCall, At: participant, Message: "participant " + participant + " " + problem + ". " + advice + adviceIndependent}
+	return &Failure{Kind: ErrSecondCall, At: participant, Message: "participant " + participant + " " + problem + ". " + advice}
 }
 
-// Describe adds the response that has caused a failure to its message. It gives the advice for a second call only once,
-// although the service's reason has it too. holding says whether the call has asked the service to hold.
-func (f *Failure) Describe(reply Reply, reason, advice string, holding bool) *Failure {
-	if f.Kind == ErrSecondCall && !holding { // that is the cause, so the service can add nothing
+// Describe adds the response that has caused a failure to its message.
+func (f *Failure) Describe(reply Reply, reason string) *Failure {
+	if f.Kind == ErrSecondCall { // it has its advice already, which the reason would repeat or contradict
 		f.Message += " (" + reply.Source() + ")"
-		return f
+	} else {
+		f.Message += " (" + reply.describe(reason) + ")"
 	}
-
-	description := reply.describe(reason)
-	if f.Kind == ErrSecondCall && strings.Contains(description, riskOfIndependence) { // the service knows best why it has not used a hold
-		f.Message = strings.TrimSuffix(f.Message, ". "+advice+adviceIndependent)
-	}
-	f.Message += " (" + description + ")"
 	return f
 }

@@ -2,6 +2,7 @@
 
 import { messageOf } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
+import { SAME_DATABASE } from "../wire/second-call.js";
 import type { BranchScope } from "./scope.js";
 
 interface DriverError {
@@ -139,7 +140,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   failures.unavailable ||= state === "YC002";
   if (isSecondCall(cause)) {
     const participant = /participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "";
-    return failures.failSecondCall(participant, undefined, scope.inCaller ? "holding" : failures.holdMode);
+    return failures.failSecondCall(participant, undefined, scope.inCaller ? SAME_DATABASE : undefined);
   }
   if (state === "YC005")
     return failures.fail("rollback-only", "a setting was changed in a way that no statement's text shows", { cause });

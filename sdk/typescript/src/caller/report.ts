@@ -1,6 +1,7 @@
 // What `concordat tx list` and the console show of a transaction. It never has SQL values or the application's messages.
 
 import type { Request } from "../request/request.js";
+import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
 
@@ -12,6 +13,23 @@ export interface Report {
   /** Why the latest failed run failed. */
   failure?: string;
   participant?: string;
+  /** The last calls of the last run, and the number of those before. A Submit has neither. */
+  calls?: { service: string; status: number; duration: string }[];
+  omitted_calls?: number;
+}
+
+const MAX_CALLS = 16;
+
+/** Formats milliseconds for the cluster. */
+export const formatDuration = (ms: number) => `${(ms / 1000).toFixed(3)}s`;
+
+export function withCalls(report: Report, logged: readonly LoggedCall[]): Report {
+  const calls = logged.slice(-MAX_CALLS).map(({ host, receipts, status, begun, ended = performance.now() }) => ({
+    service: receipts?.service ?? host,
+    status,
+    duration: formatDuration(ended - begun),
+  }));
+  return { ...report, calls, omitted_calls: logged.length - calls.length };
 }
 
 export type Failure = Pick<Report, "failure" | "participant">;

@@ -4,7 +4,7 @@ import { duration, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
 import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
-import type { Failure, Report } from "./report.js";
+import { type Failure, formatDuration, type Report, withCalls } from "./report.js";
 import { type History, Run, type Shared } from "./run.js";
 import { type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
@@ -23,7 +23,7 @@ export class Transaction<T> {
   #retries = 0;
   /** The latest run, and the number of runs before it. */
   #latest?: { decision: Decision; retries: number };
-  readonly #history: History = { failure: {}, repeatedCalls: 0 };
+  readonly #history: History = { failure: {}, repeatedCalls: 0, calls: [] };
 
   constructor(
     private readonly client: Shared,
@@ -51,7 +51,7 @@ export class Transaction<T> {
   get #report(): Report {
     return {
       name: [...this.options.label].slice(-MAX_NAME).join(""),
-      duration: `${((performance.now() - this.#begun) / 1000).toFixed(3)}s`,
+      duration: formatDuration(performance.now() - this.#begun),
       retries: this.#latest?.retries ?? 0,
       ...this.#history.failure,
     };
@@ -85,7 +85,7 @@ export class Transaction<T> {
     const mayBeLogged = isOwn && ["aborted", "already-committed", "unknown-outcome"].includes(error.kind);
     if (mayBeLogged || this.options.onlyPayloads) return;
 
-    const sent = decision?.report?.(this.#report);
+    const sent = decision?.report?.(withCalls(this.#report, this.#history.calls));
     if (!this.options.signal?.aborted) await sent;
   }
 

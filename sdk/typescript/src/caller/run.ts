@@ -4,6 +4,7 @@ import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
+import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
 import { participantOf, randomName } from "../wire/names.js";
 import type { LockTimeouts } from "./lock-timeout.js";
@@ -30,6 +31,8 @@ export interface History {
   failure: Failure;
   /** How many runs have failed because a proxy may have repeated a call. */
   repeatedCalls: number;
+  /** Those of the latest run. */
+  calls: readonly LoggedCall[];
 }
 
 /** Where a run stands in its transaction. Times are in ms. */
@@ -77,6 +80,7 @@ export class Run<T> {
       // Only the cluster's log makes an id an idempotency key.
       allowsOnePhase: options.onePhaseCommit && options.id === undefined && coordinator.role === "caller",
     });
+    this.history.calls = request.sender.log.calls;
 
     // Phase one: do the work and prepare it. After an error nothing can have committed, so a rollback is always safe.
     const value = await this.#prepare(request).catch(async (error: unknown) => {

@@ -160,7 +160,7 @@ export class Exchange<T> {
   }
 
   /** Records the failure that a response reports. It throws that, except a conflict: the application gets that response. */
-  async checkFailure({ response, receipts }: Answer<T>): Promise<void> {
+  async checkFailure({ response, receipts }: Answer<T>, secondCallAdvice?: string): Promise<void> {
     const { sender } = this;
     const [first, kind, detail = ""] = receipts?.words ?? [];
 
@@ -178,8 +178,8 @@ export class Exchange<T> {
     const body = await quote(response);
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
-      // If this request does not hold, that is the cause, and the service could only repeat the advice.
-      throw sender.failures.failSecondCall(detail, sender.tickets ? `${what} ${cause ?? ""}` : what);
+      const serviceKnowsMore = sender.tickets || !receipts?.leaf;
+      throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }
 
     const failure = kind === "missing-receipt" ? kind : "rollback-only";

@@ -1,4 +1,5 @@
 import type { Turns } from "../localtx/turns.js";
+import { CallLog } from "../wire/call-log.js";
 import type { Failures } from "../wire/failures.js";
 import { participantOf } from "../wire/names.js";
 import type { RunParameters } from "../wire/signing.js";
@@ -14,6 +15,7 @@ export class Sender {
   readonly changedTickets: Tickets = new Map();
   /** The participants in which the request or its calls have made protected reads that have ended. */
   readonly protectedReads = new Set<string>();
+  readonly log = new CallLog();
   madeCall = false;
   /** In a serializable run: a call has answered, but nothing will validate the reads behind that answer. */
   hasUnvalidatedReads = false;
@@ -56,6 +58,7 @@ export class Sender {
     throw this.failures.failSecondCall(
       both,
       `one has read and the other has written, which could lose an update${advice}`,
+      this.log.adviceAfterProtectedRead(both),
     );
   }
 

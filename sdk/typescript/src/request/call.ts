@@ -1,6 +1,7 @@
 import type { CallResponse, OutgoingCall } from "../hold/call.js";
 import { type Answer, Exchange, type Target } from "../hold/exchange.js";
 import { RemoteHold } from "../hold/remote-hold.js";
+import type { LoggedCall } from "../wire/call-log.js";
 import { BUSY, holderOf, type Tickets } from "../wire/ticket.js";
 import { application } from "./application.js";
 import { current } from "./context.js";
@@ -115,12 +116,13 @@ class Call<T> {
     for (let target = first, count = 1; ; count++) {
       const tickets = request.sender.tickets && new Map([...request.sender.tickets, ...this.#tickets]);
       const exchange = new Exchange(request.sender, call, target, { tickets });
-      const answer = await this.#send(exchange);
+      const logged = request.sender.log.begin(target.url.host);
+      const answer = await this.#send(exchange, logged);
       const { response } = answer;
 
       try {
         for (const participant of answer.receipts?.reads ?? []) request.sender.protectedReads.add(participant);
-        await exchange.checkFailure(answer);
+        await exchange.checkFailure(answer, this.#secondCallAdvice(logged));
         if (answer.receipts?.words[0] === "failed") return response;
         this.#receive(exchange, answer, target, tickets);
         if (request.serializable) checkConfirmation(request.sender, answer, exchange.describe(response));
@@ -145,10 +147,13 @@ class Call<T> {
     }
   }
 
-  async #send(exchange: Exchange<T>): Promise<Answer<T>> {
+  async #send(exchange: Exchange<T>, logged: LoggedCall): Promise<Answer<T>> {
     const { request, call } = this;
     try {
-      return await exchange.send();
+      const answer = await exchange.send();
+      logged.status = answer.response.status;
+      logged.receipts = answer.receipts;
+      return answer;
     } catch (error) {
       const status = request.serializable && call.statusIn?.(error);
       if (status) {
@@ -159,7 +164,15 @@ class Call<T> {
         );
       }
       throw error;
+    } finally {
+      logged.ended = performance.now();
     }
+  }
+
+  #secondCallAdvice(logged: LoggedCall): string | undefined {
+    const { sender, role, failures, usedPool } = this.request;
+    const askedToHold = failures.holdMode !== "not asked";
+    return sender.log.adviceAfterSecondCall(logged, { inCaller: role === "caller", askedToHold, usedPool });
   }
 
   #receive(exchange: Exchange<T>, answer: Answer<T>, target: Target, sent?: Tickets): void {

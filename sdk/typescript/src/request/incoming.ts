@@ -85,7 +85,7 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   get holder(): string | undefined {
-    return this.service?.id;
+    return this.request.failures.holdMode === "holding" ? this.service?.id : undefined;
   }
 
   get signal(): AbortSignal {
@@ -253,6 +253,8 @@ export class JoinedRequest implements IncomingRequest {
       participant: request.failure && request.failures.participant,
       unavailable: request.failures.unavailable,
       serializable: this.#confirmsLevel(kept !== undefined),
+      service: service?.name,
+      leaf: !request.sender.madeCall && request.branches.size <= 1,
       reason: request.failure?.message,
     });
     return transactionHeaders(signResponse(this.call, value));

@@ -233,7 +233,7 @@ export class Service {
     });
 
     const span = startSpan("concordat.request", (name) => head.header(name));
-    return new JoinedRequest(request, call, head, route, span, holder);
+    return new JoinedRequest(request, call, head, route, span, this.#holder);
   }
 }
 

@@ -1,5 +1,5 @@
 import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
-import { type HoldMode, RISK_OF_INDEPENDENCE, SECOND_CALL_ADVICE } from "./second-call.js";
+import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 
 /** The failures that a retry may cure, by their word in the header Concordat-Receipts. `other` has no word there. */
 export const CONFLICTS = {
@@ -45,10 +45,8 @@ export class Failures {
     return this.fail("conflict", CONFLICTS[kind], { cause });
   }
 
-  /** The detail may be the response of a service, with its own advice. */
-  failSecondCall(participant: string, detail?: string, holdMode = this.holdMode): ConcordatError {
-    const advice = detail?.includes(RISK_OF_INDEPENDENCE) ? "" : `; ${SECOND_CALL_ADVICE[holdMode]}`;
-    const message = `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction${advice}`;
+  failSecondCall(participant: string, detail?: string, advice = SECOND_CALL_ADVICE[this.holdMode]): ConcordatError {
+    const message = `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction; ${advice}`;
     return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
   }
 

@@ -1,7 +1,7 @@
 // The value of the header Concordat-Receipts.
 
 import { isParticipant } from "./names.js";
-import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
+import { formatTickets, isServiceName, parseTickets, type Tickets } from "./ticket.js";
 
 /** The most characters that a service can put into its caller's error. */
 const MAX_REASON = 1000;
@@ -21,6 +21,10 @@ export interface Receipts {
   unavailable?: boolean;
   /** The receipts and tickets cover all that the request has read, and their branches are validated (L17). */
   serializable?: boolean;
+  /** The name of the service that answers. */
+  service?: string;
+  /** That service has made no call, and has used at most one pool. */
+  leaf?: boolean;
   /** Why the request has failed or was refused. It is only for people to read. */
   reason?: string;
 }
@@ -44,6 +48,8 @@ export function formatReceipts({
   participant,
   unavailable,
   serializable,
+  service,
+  leaf,
   reason,
 }: Receipts): string {
   const parts = [words.join(" ")];
@@ -53,6 +59,8 @@ export function formatReceipts({
   if (participant) parts.push(`participant=${participant}`);
   if (unavailable) parts.push("unavailable");
   if (serializable) parts.push("serializable");
+  if (service) parts.push(`service=${service}`);
+  if (service && leaf) parts.push("leaf");
   // A semicolon would end the parameter, and a comma would look like a repeated header.
   if (reason) parts.push(`reason=${printable(reason).replace(/[%,;]/g, encodeURIComponent)}`);
   return parts.join(";");
@@ -72,6 +80,7 @@ export function parseReceipts(value: string): Receipts | undefined {
   const reads = parameter("read").split("+").filter(Boolean);
   if (words[0] !== "failed" && !(tickets && reads.every(isParticipant))) return undefined;
 
+  const service = [parameter("service")].find(isServiceName);
   return {
     words,
     tickets: tickets ?? new Map(),
@@ -80,6 +89,8 @@ export function parseReceipts(value: string): Receipts | undefined {
     participant: [parameter("participant")].find(isParticipant),
     unavailable: parts.includes("unavailable"),
     serializable: parts.includes("serializable"),
+    service,
+    leaf: service !== undefined && parts.includes("leaf"),
     reason: printable(parameter("reason").replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined,
   };
 }

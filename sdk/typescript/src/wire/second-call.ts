@@ -1,8 +1,18 @@
 /** The suite in test/sdk requires these words wherever a library offers independent calls. */
-export const RISK_OF_INDEPENDENCE = "can lose updates";
-const INDEPENDENT =
+const RISK_OF_INDEPENDENCE = "can lose updates";
+export const INDEPENDENT =
   "declare both independent, with the route's option independent (independent: true; in a caller, call independent() first). " +
   `They then do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}; so if they share rows, or the transaction is serializable, let one of them do the work`;
+
+export const SAME_DATABASE = `two services, a service and the caller, or two pools use the same database, and a hold cannot join them: ${INDEPENDENT}`;
+export const ONLY_HOLD =
+  "set the option hold on the caller's transaction, as in { hold: true }, " +
+  "so that a service runs all its calls in one database transaction; every service on the way must allow holds";
+export const REPEATED =
+  "a client or proxy has repeated a call that was already being served; give that call a longer timeout, or turn off its retries";
+export const REPEATED_OR_SHARED =
+  "if only this service uses that database, a client or proxy has repeated a call: give it a longer timeout. " +
+  `If another service, the caller or a second pool uses the same database: ${INDEPENDENT}`;
 
 /**
  * The remedy for a second call, which depends on whether the request holds, or why it does not. One that was not asked to
@@ -16,6 +26,6 @@ export const SECOND_CALL_ADVICE = {
     "this service has max holds 0; raise its option maxHolds. " +
     `If another service or the caller uses the same database, that does not help: ${INDEPENDENT}`,
   "call-back": `this is a call-back to a service that is waiting for its own call; pass the data with that call, or call after its response. Otherwise: ${INDEPENDENT}`,
-  holding: `two services, a service and the caller, or two pools use the same database, and a hold cannot join them: ${INDEPENDENT}`,
+  holding: REPEATED_OR_SHARED,
 };
 export type HoldMode = keyof typeof SECOND_CALL_ADVICE;

@@ -4,7 +4,7 @@
 import { query } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { card, heading, href, loaded, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
+import { badge, card, heading, href, loaded, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
 
 export const failureText = ({ failure, participant }) => failure ? format.words(failure) + (participant ? ` at ${participant}` : '') : format.dash;
 
@@ -61,4 +61,15 @@ export function reportCard(t) {
     'Duration': format.duration(t.seconds), 'Retries': t.retries, 'Caller': t.caller,
   };
   return card('What its caller reports', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
+}
+
+const callColumns = [
+  ['Service', 'wrap', ({ service }) => service],
+  ['Status', 'state', ({ status }) => badge(status > 0 && status < 400 ? 'good' : 'bad', status || 'No response')],
+  ['Duration', 'narrow dim', ({ seconds }) => format.duration(seconds)],
+];
+
+// The card with the calls of a transaction that has rolled back, or nothing if it made none.
+export function callsCard({ calls, omitted_calls: omitted }) {
+  return calls && card('Calls of its last run', omitted && `${format.count(omitted, 'earlier call')} not shown`, table(callColumns, calls));
 }

@@ -6,7 +6,7 @@ import { age, cluster } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, commandLine, empty, heading, loaded, mark, participantLink, stateBadge, table, transactionLink } from '../widgets.js';
-import { reportCard } from './interactive.js';
+import { callsCard, reportCard } from './interactive.js';
 
 export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
@@ -22,6 +22,7 @@ export function transaction({ id = '' }) {
         !rolledBack && card('What it blocks', '', blocks(explanation)),
         results(branches)),
       h('div.stack',
+        explanation.interactive && callsCard(explanation.interactive),
         !rolledBack && card('What it waits for', '', waitsFor(explanation)),
         card('What you can do', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Only an operator can act', advice(explanation))))),
   ];

@@ -37,7 +37,7 @@ func (t *transport) CloseIdleConnections() {
 
 func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
-	call := request.Call{Method: req.Method, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
+	call := request.Call{Method: req.Method, Host: req.URL.Host, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
 
 	first := req
 	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {

@@ -6,8 +6,11 @@ import time
 
 from ..cluster.client import Cluster
 from ..cluster.nodes import Json
+from ..wire.call_log import CallLog
 from ..wire.errors import AbortedError, AlreadyCommittedError, UnknownOutcomeError
 from .run import Attempts
+
+_MAX_CALLS = 16
 
 
 class Report:
@@ -19,6 +22,7 @@ class Report:
         self._last_failure: Json = {}
 
         self.last_id = ""
+        self.last_calls = CallLog()
         self.was_raised_by_function = False  # the error that ends the transaction
         self.is_logged = False  # the cluster has, or may have, a decision about the last run
 
@@ -30,6 +34,14 @@ class Report:
             "retries": self._attempts.retries,
             **self._last_failure,
         }
+
+    def _body_with_calls(self) -> Json:
+        calls = self.last_calls.calls
+        listed = [
+            {"service": call.service, "status": call.status, "duration": f"{call.seconds:.3f}s"}
+            for call in calls[-_MAX_CALLS:]
+        ]
+        return {**self.body(), "calls": listed, "omitted_calls": len(calls) - len(listed)}
 
     def note_failure(self, kind: str, participant: str = "") -> None:
         self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
@@ -45,7 +57,7 @@ class Report:
         if cancelled:
             self.note_failure("CANCELED")
 
-        sending = self._cluster.report(self._attempts.runtime, self.last_id, self.body())
+        sending = self._cluster.report(self._attempts.runtime, self.last_id, self._body_with_calls())
         if cancelled:
             self._attempts.runtime.spawn(sending)
         else:

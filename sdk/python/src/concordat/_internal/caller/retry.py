@@ -186,6 +186,7 @@ class Transaction:
 
         run = Run(self._attempts, self._keys, self._deadlocks, id, since)
         self._report.last_id, self._report.is_logged = id, False
+        self._report.last_calls = run.call_log
         value, raised = None, None
         try:
             with Bound(run):

@@ -13,8 +13,9 @@ from urllib.parse import urlsplit
 from ..hold.exchange import Answer, Exchange, Transmission, UndeliverableError, discard
 from ..hold.remote_hold import RemoteHold, drop_and_continue
 from ..runtime import Asyncio, Threads, drive
+from ..wire.call_log import LoggedCall
 from ..wire.errors import ConflictError, MissingReceiptError, SecondCallError
-from ..wire.failure import TWO_ENGINES, Failure
+from ..wire.failure import Failure
 from ..wire.names import Tickets
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE
@@ -177,7 +178,9 @@ class OutgoingCall:
 
         try:
             header = replace(request.header, tickets=tickets, end="")
-            answer, outcome = await exchange.send(request.state, header, request.state.expires)
+            with request.call_log.record(urlsplit(exchange.url).netloc.rpartition("@")[2]) as logged:
+                answer, outcome = await exchange.send(request.state, header, request.state.expires)
+                logged.note_response(answer.status, outcome)
         except UndeliverableError as error:
             request.state.check_failure()
             raise request.state.fail(error.failure) from None
@@ -185,7 +188,8 @@ class OutgoingCall:
             request.state.unavailable = True
             raise
 
-        failure = self._reported_failure(exchange, answer, outcome) or self._receive(exchange, answer, outcome, tickets)
+        failure = self._reported_failure(exchange, answer, outcome, logged)
+        failure = failure or self._receive(exchange, answer, outcome, tickets)
         if failure:
             request.state.fail(failure)
         else:
@@ -207,10 +211,7 @@ class OutgoingCall:
         # Only the body of an error explains anything, and another may be endless.
         body = await discard(answer, read=answer.status >= 400)
         explanation = reason or body
-        if failure.kind is SecondCallError and request.header.tickets is None:
-            # It would repeat our advice. Keep only the cause that the service alone can know.
-            explanation = f"but the service says: {TWO_ENGINES}" if TWO_ENGINES in explanation else ""
-        if explanation:
+        if explanation and failure.kind is not SecondCallError:  # that has its advice already
             failure.message += f": {explanation}"
         raise failure.error(request.id)
 
@@ -253,7 +254,7 @@ class OutgoingCall:
         return request.tickets | self._work.tickets
 
     def _reported_failure(
-        self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None
+        self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, logged: LoggedCall
     ) -> Failure | None:
         if outcome:
             self._request.state.protected_reads.update(outcome.reads)
@@ -261,11 +262,28 @@ class OutgoingCall:
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
             self._request.keep(self._work.receipts, {})  # they show that a retry would fail in the same way
-            if self._request.header.tickets is None:  # the service's own error page may lack the advice
-                failure.message += f": {self._request.state.second_call_advice}"
+            failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:
                 failure.message += ". Or follow no redirect after a write (requests: allow_redirects=False)"
         return failure
+
+    def _second_call_advice(self, second: LoggedCall, participant: str) -> str:
+        """Return the remedy from whoever knows most about the second call that a response reports."""
+        request = self._request
+        advice = request.call_log.advice_after_second_call(
+            second,
+            participant,
+            in_caller=request.is_caller,
+            asked_to_hold=request.header.tickets is not None,
+            used_pool=bool(request.schedulers),
+        )
+        if advice:
+            return advice
+
+        service_knows_more = self.holding or not second.header.leaf
+        if service_knows_more and second.header.reason:
+            return second.header.reason
+        return request.state.second_call_advice
 
     def _receive(
         self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, sent: Tickets | None

@@ -113,6 +113,7 @@ class IncomingRequest:
         grpc_failed = any(name.lower() == "grpc-status" and value != "0" for name, value in headers)
         succeeded = status is not None and status < 400 and not grpc_failed
 
+        is_leaf = not request.called and len(request.schedulers) <= 1
         earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
@@ -142,6 +143,7 @@ class IncomingRequest:
             self._warn(MANY_SUBTRANSACTIONS, self.pattern, request.id)
 
         failure = request.state.failure
+        outcome = replace(outcome, service=self._holder.service_name, leaf=is_leaf)
         self.receipts = self._signature.sign_response(str(outcome))
         if not failure:
             return text_reply(500, "the handler has failed", self.receipts) if status is None else None

@@ -24,8 +24,9 @@ from ..hold.remote_hold import RemoteHold, drop_and_continue, drop_holds
 from ..localtx.overlap import Scheduler
 from ..localtx.scope import Scope
 from ..runtime import Callback, Runtime, WaitQueue
+from ..wire.call_log import CallLog
 from ..wire.errors import Error, SecondCallError
-from ..wire.failure import HOLD_OR_INDEPENDENT, SAME_DATABASE, Failure
+from ..wire.failure import HOLD_OR_INDEPENDENT, REPEATED_OR_SHARED, Failure
 from ..wire.names import DONE, MAX_RECEIPTS, MAX_TICKETS, Tickets, participant_of
 from ..wire.signing import TransactionHeader
 
@@ -62,6 +63,7 @@ class Request:
         self.schedulers: dict[Database, Scheduler] = {}  # each has a branch
         self.receipts: list[str] = []  # of its calls
         self.called = False
+        self.call_log = CallLog()
         self.calls_in_progress = 0
         self.wrote_elsewhere = False
         self.has_unvalidated_reads = False  # of its calls; only a serializable run cares (L17)
@@ -73,7 +75,7 @@ class Request:
         self.unwanted_holds: list[RemoteHold] = []  # begun by a call that has failed after a redirect
         self.call_queue = WaitQueue()
 
-        self.state.second_call_advice = HOLD_OR_INDEPENDENT if header.tickets is None else SAME_DATABASE
+        self.state.second_call_advice = HOLD_OR_INDEPENDENT if header.tickets is None else REPEATED_OR_SHARED
 
         self.open_scopes: set[Scope] = set()
         self._scopes_with_branches: set[Scope] = set()
@@ -135,7 +137,7 @@ class Request:
         if not participants:
             return None
 
-        advice = self.state.second_call_advice
+        advice = self.call_log.advice_after_protected_read(min(participants))
         if self.header.tickets is not None:
             advice = (
                 "a failed call may have ended the hold of a service behind it, so run the whole transaction again "

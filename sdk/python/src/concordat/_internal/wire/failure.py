@@ -26,6 +26,18 @@ HOLD_OR_INDEPENDENT: Final = (
     "the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not "
     f"help: {INDEPENDENT_CALLS}"
 )
+ONLY_HOLD: Final = (
+    "set the option hold on the caller's transaction (hold=True), so that a service runs all its calls in one database "
+    "transaction; every service on the way must allow holds"
+)
+REPEATED: Final = (
+    "a client or proxy has repeated a call that was already being served: give that call a longer timeout, or turn off "
+    "its retries"
+)
+REPEATED_OR_SHARED: Final = (
+    "if only this service uses that database, a client or proxy has repeated a call: give it a longer timeout. If "
+    f"another service or the caller uses the same database: {INDEPENDENT_CALLS}"
+)
 TWO_ENGINES = (
     "if this request reaches the database through two engines or aliases, such as a sync and an async one, use only one"
 )

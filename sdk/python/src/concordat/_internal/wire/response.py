@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from .names import MAX_RECEIPTS, PARTICIPANT, Tickets
+from .names import MAX_RECEIPTS, PARTICIPANT, SERVICE_NAME, Tickets
 from .reason import format_reason, parse_reason
 from .signing import TransactionHeader
 from .ticket import format_tickets, parse_tickets
@@ -24,6 +24,8 @@ class ReceiptsHeader:
     unavailable: bool = False
     reason: str = ""  # of a failure or refusal; only for people to read
     serializable: bool = False  # the receipts and tickets cover all that the request has read (L17)
+    service: str = ""  # the name of the service that answers
+    leaf: bool = False  # that service has made no call, and has used at most one pool
 
     @property
     def has_writes(self) -> bool:
@@ -42,6 +44,8 @@ class ReceiptsHeader:
             text += ";serializable"
         if self.tickets:
             text += format_tickets(self.tickets) + (";read-only" if self.read_only else "")
+        if self.service:
+            text += f";service={self.service}" + (";leaf" if self.leaf else "")
         return text + format_reason(self.reason)
 
     @staticmethod
@@ -62,6 +66,7 @@ class ReceiptsHeader:
             return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
 
         participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
+        service = joined("service") if re.fullmatch(SERVICE_NAME, joined("service")) else ""
         return ReceiptsHeader(
             value,
             reads,
@@ -71,6 +76,8 @@ class ReceiptsHeader:
             unavailable="unavailable" in parameters,
             reason=reason,
             serializable="serializable" in parameters,
+            service=service,
+            leaf=bool(service) and "leaf" in parameters,
         )
 
     def receipts(self, request: TransactionHeader) -> list[str] | None:

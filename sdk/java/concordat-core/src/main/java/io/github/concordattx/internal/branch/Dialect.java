@@ -343,9 +343,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
         } else if (sqlState.equals("YC001") && secondCall.find()) {
             // No hold can join the caller's branch with that of a service.
-            Holding holding = state.role == RunState.Role.SERVICE ? state.holding : Holding.ON;
-            return Failure.secondCall(
-                    secondCall.group(1), "it could not see the work of the first. " + holding.adviceForSecondCall());
+            String advice = state.role == RunState.Role.SERVICE
+                    ? state.holding.adviceForSecondCall()
+                    : Holding.adviceForSameDatabase();
+            return Failure.secondCall(secondCall.group(1), "it could not see the work of the first. " + advice);
         } else if (state.terms.serializable() && (sqlState.equals("25006") || isRefusalOfStandby(e))) {
             // PostgreSQL's own hint would name a weaker level.
             message = "a serializable transaction prepares every branch, even one that only reads, which a read replica"

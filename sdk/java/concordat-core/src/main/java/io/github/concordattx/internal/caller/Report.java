@@ -4,11 +4,13 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.CallLog;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Trace;
 import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.math.BigDecimal;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 
 /**
@@ -17,6 +19,7 @@ import java.util.Map;
  */
 final class Report {
     private static final int MAX_NAME = 100;
+    private static final int MAX_CALLS = 16;
 
     private final String name;
     private final long start = Timers.now();
@@ -24,10 +27,11 @@ final class Report {
     private String failure;
     private String participant = "";
 
-    /** The id and the status of the last run, or null before the first. */
+    /** The id, the status and the calls of the last run, or null before the first. */
     private String id;
 
     private ClusterClient.Status status;
+    private CallLog calls;
     /** The last run has rolled back, and the cluster has no record of that. */
     private boolean isNews;
 
@@ -36,10 +40,11 @@ final class Report {
         this.name = name.substring(name.offsetByCodePoints(0, Math.max(0, excess)));
     }
 
-    void runBegins(String runId, ClusterClient.Status runStatus) {
+    void runBegins(String runId, ClusterClient.Status runStatus, CallLog runCalls) {
         runs++;
         id = runId;
         status = runStatus;
+        calls = runCalls;
         isNews = false;
     }
 
@@ -80,7 +85,7 @@ final class Report {
     }
 
     Map<String, Object> toJson() {
-        String duration = BigDecimal.valueOf(Timers.now() - start, 3).toPlainString() + "s";
+        String duration = formatDuration(Timers.now() - start);
         Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
         if (failure != null) {
             fields.put("failure", failure);
@@ -89,12 +94,30 @@ final class Report {
         return fields;
     }
 
+    private Map<String, Object> toJsonWithCalls() {
+        List<CallLog.Entry> all = calls.all();
+        int omitted = Math.max(0, all.size() - MAX_CALLS);
+
+        Map<String, Object> fields = toJson();
+        fields.put("calls", all.stream().skip(omitted).map(Report::describe).toList());
+        fields.put("omitted_calls", omitted);
+        return fields;
+    }
+
+    private static Map<String, Object> describe(CallLog.Entry call) {
+        return Map.of("service", call.service(), "status", call.status(), "duration", formatDuration(call.millis()));
+    }
+
+    private static String formatDuration(long millis) {
+        return BigDecimal.valueOf(millis, 3).toPlainString() + "s";
+    }
+
     /** Follows the last run. A commit sends none: its Submit, if it had one, has carried the report. */
     void sendIfNews(ClusterClient cluster) {
         if (isNews) {
             boolean cancelled =
                     failure.equals("CANCELED") || Thread.currentThread().isInterrupted();
-            cluster.report(status, id, toJson(), !cancelled);
+            cluster.report(status, id, toJsonWithCalls(), !cancelled);
         }
     }
 

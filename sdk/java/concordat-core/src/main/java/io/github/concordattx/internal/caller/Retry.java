@@ -71,7 +71,7 @@ final class Retry {
             Request request = new Request(RunState.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
             request.run.sendWarningsTo(remark -> warnOnce(id, options.name(), remark));
 
-            report.runBegins(id, status);
+            report.runBegins(id, status, request.calls);
             try {
                 return new Run(cluster, status, request, report, options, deadline).execute(function);
             } catch (Run.Failed failed) {

@@ -4,6 +4,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Transport;
 import io.github.concordattx.internal.hold.Exchange;
 import io.github.concordattx.internal.hold.RemoteHold;
+import io.github.concordattx.internal.wire.CallLog;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
@@ -109,10 +110,14 @@ public final class Call {
         Map<String, Ticket> known = request.sender.tickets.latest();
         known.putAll(tickets);
 
+        CallLog.Entry logged = request.calls.begin(target.host());
         Exchange.Answer<R> answer;
         try {
             answer = new Exchange<>(request.sender, target, transport, request.run.timeLeft())
                     .send(known.values(), null);
+            if (!target.gaveNoResponse(answer.response().status(), answer.header())) {
+                logged.noteResponse(answer.response().status(), answer.header());
+            }
         } catch (Exchange.NotAccepted e) {
             request.run.checkTimeout();
             throw request.run.fail(e.failure);
@@ -122,6 +127,8 @@ public final class Call {
                 request.run.markUnavailable();
             }
             throw e;
+        } finally {
+            logged.end();
         }
 
         // A service lists its own ticket first. If that is new, this call has begun the hold, and must end it.
@@ -133,7 +140,7 @@ public final class Call {
         }
 
         try {
-            receive(target, answer, known);
+            receive(target, answer, known, logged);
             return answer;
         } catch (ConcordatException e) {
             answer.discard();
@@ -141,14 +148,14 @@ public final class Call {
         }
     }
 
-    private void receive(Target target, Exchange.Answer<?> answer, Map<String, Ticket> known) {
+    private void receive(Target target, Exchange.Answer<?> answer, Map<String, Ticket> known, CallLog.Entry logged) {
         ResponseHeader header = answer.header();
         int status = answer.response().status();
         request.run.receipts.addProtectedReads(header.reads());
 
         Failure failure = answer.failure(request.sender);
         if (failure != null) {
-            ConcordatException e = request.run.fail(failure);
+            ConcordatException e = request.run.fail(withBestAdvice(failure, logged, answer.source()));
             if (!failure.isConflict()) {
                 throw e;
             }
@@ -174,6 +181,19 @@ public final class Call {
         known.putAll(tickets);
         request.sender.checkTicketCount(known.size());
         request.checkProtectedReads(receipts);
+    }
+
+    /** The request's other calls often show the cause of a second call, which the service cannot see. */
+    private Failure withBestAdvice(Failure failure, CallLog.Entry logged, String source) {
+        if (failure.kind() != Failure.Kind.SECOND_CALL) {
+            return failure;
+        }
+
+        boolean usedPool = !request.branches.all().isEmpty();
+        return request.calls
+                .adviceAfterSecondCall(logged, failure.participant(), request.run, usedPool)
+                .map(advice -> Failure.secondCall(failure.participant(), advice + " (" + source + ")"))
+                .orElse(failure);
     }
 
     private ConcordatException missingReceipt(Exchange.Answer<?> answer) {

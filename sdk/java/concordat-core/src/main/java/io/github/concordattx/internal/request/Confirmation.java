@@ -43,8 +43,8 @@ final class Confirmation {
         int status = answer.response().status();
         boolean isSigned = !header.equals(ResponseHeader.MISSING);
 
-        // Where an HTTP client throws, Dubbo and gRPC report a status. There is no answer to act on.
-        boolean isNoResponse = target.isRpc() && status == 503 && !isSigned;
+        // Without a response, there is no answer to act on.
+        boolean isNoResponse = target.gaveNoResponse(status, header);
 
         // If a gateway has changed the status, the receipts or tickets that the service has counted on are ignored.
         boolean hasWrites = !header.value().equals(ResponseHeader.NONE)

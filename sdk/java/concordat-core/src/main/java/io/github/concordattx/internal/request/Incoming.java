@@ -259,8 +259,10 @@ public final class Incoming implements Joined {
     }
 
     private String sign(ResponseHeader response) {
-        return header.signResponse(
-                response.withUnavailable(request.run.wasUnavailable()).toString());
+        boolean isLeaf = !request.hasCalled() && request.branches.all().size() <= 1;
+        return header.signResponse(response.withService(Objects.requireNonNullElse(holder.name, ""), isLeaf)
+                .withUnavailable(request.run.wasUnavailable())
+                .toString());
     }
 
     private List<Ticket> withChangedTickets(Ticket own) {

@@ -15,6 +15,7 @@ import io.github.concordattx.internal.localtx.LocalBranch;
 import io.github.concordattx.internal.localtx.Session;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.CallLog;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Receipt;
@@ -40,6 +41,7 @@ public final class Request {
     public final Sender sender;
     public final Effects effects = new Effects();
     public final Branches branches;
+    public final CallLog calls = new CallLog();
 
     /** The context class loader of the thread that has begun the request. It may be null. */
     public final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
@@ -276,7 +278,8 @@ public final class Request {
             problem += "A failed call may have ended the hold of a service behind it; then run the whole transaction"
                     + " again, instead of going on after that call. ";
         }
-        throw run.fail(Failure.secondCall(readAndWritten.get(), problem + run.holding.adviceForSecondCall()));
+        throw run.fail(Failure.secondCall(
+                readAndWritten.get(), problem + calls.adviceAfterProtectedRead(readAndWritten.get())));
     }
 
     /** Refuses further work. */

@@ -102,19 +102,18 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                     : new Failure(kind, header.participant(), message + ": " + header.reason(), null);
         }
 
-        // If this request does not hold, that is the cause of a second call, and the service could only repeat the
-        // advice.
-        if (kind == Kind.SECOND_CALL && holding != Holding.ON) {
-            return secondCall(header.value().split(" ", -1)[2], holding.adviceForSecondCall() + ". " + message);
+        if (kind == Kind.SECOND_CALL) {
+            boolean serviceKnowsMore = holding == Holding.ON || !header.leaf();
+            String advice =
+                    serviceKnowsMore && !header.reason().isEmpty() ? header.reason() : holding.adviceForSecondCall();
+            return secondCall(header.value().split(" ", -1)[2], advice + " (" + source + ")");
         }
 
         String reason = header.reason().isEmpty() ? ResponseHeader.printable(body.get()) : header.reason();
         if (!reason.isEmpty()) {
             message += ": " + reason;
         }
-        return kind == Kind.SECOND_CALL
-                ? secondCall(header.value().split(" ", -1)[2], message)
-                : new Failure(kind, header.participant(), message, null);
+        return new Failure(kind, header.participant(), message, null);
     }
 
     /**

@@ -11,7 +11,8 @@ public enum Holding {
             + " not help"),
     CALL_BACK("This is a call-back to a service that is waiting for its own call. Pass the data with"
             + " that call, or call this service after it has responded. Otherwise"),
-    ON("Two services, a service and the caller, or two pools use the same database, and a hold cannot join them");
+    ON("If only this service uses that database, a client or proxy has repeated a call: give it a longer timeout."
+            + " If another service, the caller or a second pool uses the same database");
 
     /** Every library has these words in its advice. */
     private static final String RISK = "can lose updates";
@@ -23,6 +24,15 @@ public enum Holding {
     }
 
     public String adviceForSecondCall() {
+        return withIndependence(remedy);
+    }
+
+    public static String adviceForSameDatabase() {
+        return withIndependence(
+                "Two services, a service and the caller, or two pools use the same database, and a hold cannot join them");
+    }
+
+    static String withIndependence(String remedy) {
         return remedy + ": declare both independent, with the route's option independent (in Spring,"
                 + " independent=true in concordat.routes; in a caller, call Concordat.independentCalls() first)."
                 + " They then do not see each other's writes, wait for each other's locks, and " + RISK

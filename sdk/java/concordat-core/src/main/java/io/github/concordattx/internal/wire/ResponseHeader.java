@@ -4,6 +4,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /**
@@ -16,6 +17,8 @@ import java.util.stream.Collectors;
  * @param unavailable whether a database or service could not take part in the request or its calls
  * @param serializable whether the receipts and tickets cover all that the request has read, in a serializable run
  * @param reason why the request has failed or was refused, or "". It is only for people to read
+ * @param service the name of the service that answers, or ""
+ * @param leaf whether that service has made no call, and has used at most one pool
  */
 public record ResponseHeader(
         String value,
@@ -25,7 +28,9 @@ public record ResponseHeader(
         boolean readOnly,
         boolean unavailable,
         boolean serializable,
-        String reason) {
+        String reason,
+        String service,
+        boolean leaf) {
     public static final String HEADER = "Concordat-Receipts";
 
     public static final String NONE = "none";
@@ -36,6 +41,8 @@ public record ResponseHeader(
     /** The most characters that a service can put into its caller's error. */
     private static final int MAX_REASON = 1000;
 
+    private static final Pattern SERVICE = Pattern.compile(Ticket.NAME);
+
     /** Stands for a header that is absent, repeated or not signed for this call. */
     public static final ResponseHeader MISSING = of("");
     /** Stands for a signed header whose parameters cannot be read. */
@@ -43,20 +50,36 @@ public record ResponseHeader(
 
     public ResponseHeader(
             String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
-        this(value, reads, participant, tickets, readOnly, false, false, "");
+        this(value, reads, participant, tickets, readOnly, false, false, "", "", false);
     }
 
     public ResponseHeader withUnavailable(boolean isUnavailable) {
-        return new ResponseHeader(value, reads, participant, tickets, readOnly, isUnavailable, serializable, reason);
+        return new ResponseHeader(
+                value, reads, participant, tickets, readOnly, isUnavailable, serializable, reason, service, leaf);
     }
 
     public ResponseHeader withSerializable(boolean confirms) {
-        return new ResponseHeader(value, reads, participant, tickets, readOnly, unavailable, confirms, reason);
+        return new ResponseHeader(
+                value, reads, participant, tickets, readOnly, unavailable, confirms, reason, service, leaf);
     }
 
     public ResponseHeader withReason(String text) {
         return new ResponseHeader(
-                value, reads, participant, tickets, readOnly, unavailable, serializable, printable(text));
+                value,
+                reads,
+                participant,
+                tickets,
+                readOnly,
+                unavailable,
+                serializable,
+                printable(text),
+                service,
+                leaf);
+    }
+
+    public ResponseHeader withService(String name, boolean isLeaf) {
+        return new ResponseHeader(
+                value, reads, participant, tickets, readOnly, unavailable, serializable, reason, name, isLeaf);
     }
 
     /** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
@@ -90,6 +113,8 @@ public record ResponseHeader(
         try {
             Map<String, String> parameters = Signing.parameters(text);
             String participant = parameters.getOrDefault("participant", "");
+            String service = parameters.getOrDefault("service", "");
+            boolean isNamed = SERVICE.matcher(service).matches();
             return new ResponseHeader(
                     value,
                     parseParticipants(parameters.getOrDefault("read", "")),
@@ -98,7 +123,9 @@ public record ResponseHeader(
                     parameters.containsKey("read-only"),
                     parameters.containsKey("unavailable"),
                     parameters.containsKey("serializable"),
-                    printable(decode(parameters.getOrDefault("reason", ""))));
+                    printable(decode(parameters.getOrDefault("reason", ""))),
+                    isNamed ? service : "",
+                    isNamed && parameters.containsKey("leaf"));
         } catch (IllegalArgumentException e) {
             return of(value).isFailure() ? of(value) : MALFORMED;
         }
@@ -137,6 +164,8 @@ public record ResponseHeader(
                 + (serializable ? ";serializable" : "")
                 + (tickets.isEmpty() ? "" : ";hold=" + Ticket.join(tickets))
                 + (readOnly && !tickets.isEmpty() ? ";read-only" : "")
+                + (service.isEmpty() ? "" : ";service=" + service)
+                + (leaf && !service.isEmpty() ? ";leaf" : "")
                 + (reason.isEmpty() ? "" : ";reason=" + encode(reason));
     }
 }

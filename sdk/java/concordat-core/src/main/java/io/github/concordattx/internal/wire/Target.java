@@ -7,6 +7,7 @@ import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.TreeMap;
 import java.util.regex.Pattern;
@@ -34,8 +35,25 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
     }
 
     /** Returns whether it is a method of Dubbo or gRPC, which has only a path. */
-    public boolean isRpc() {
+    private boolean isRpc() {
         return !uri.isAbsolute();
+    }
+
+    /** Returns the host and port. An RPC has none until its framework picks a server, so its interface stands in. */
+    public String host() {
+        if (isRpc()) {
+            String path = uri.getRawPath();
+            return path.substring(0, path.lastIndexOf('/') + 1).replace("/", "");
+        }
+
+        // getHost is null for a name with an underscore.
+        String authority = Objects.requireNonNullElse(uri.getRawAuthority(), "");
+        return authority.substring(authority.lastIndexOf('@') + 1);
+    }
+
+    /** Where an HTTP client throws, Dubbo and gRPC report a status. Returns whether this is such a status. */
+    public boolean gaveNoResponse(int status, ResponseHeader header) {
+        return isRpc() && status == 503 && header.equals(ResponseHeader.MISSING);
     }
 
     /** Follows a redirect. Another server must get neither the signed header nor the application's credentials. */

@@ -1,0 +1,123 @@
+package wire
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// A CallLog records the calls of one request, for the report of a rollback (L14) and the advice after a second call (L3).
+// No outcome depends on it. It is safe for concurrent use.
+type CallLog struct {
+	mu    sync.Mutex
+	calls []LoggedCall
+}
+
+// A LoggedCall is one request to a service.
+type LoggedCall struct {
+	Status int // 0 without a response
+
+	host         string
+	begun, ended time.Time
+	response     Response
+}
+
+// Begin adds a call, and returns the function that records its end.
+func (l *CallLog) Begin(host string) (end func(status int, response Response)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	i := len(l.calls)
+	l.calls = append(l.calls, LoggedCall{host: host, begun: time.Now()})
+
+	return func(status int, response Response) {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+
+		call := &l.calls[i]
+		call.Status, call.response, call.ended = status, response, time.Now()
+	}
+}
+
+// Calls returns the calls in the order in which they began.
+func (l *CallLog) Calls() []LoggedCall {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.calls)
+}
+
+// Service returns the name in the response, or else the host.
+func (c LoggedCall) Service() string { return cmp.Or(c.response.Service, c.host) }
+
+// Duration returns how long the call took, or has taken so far.
+func (c LoggedCall) Duration() time.Duration { return cmp.Or(c.ended, time.Now()).Sub(c.begun) }
+
+func (c LoggedCall) inProgress() bool { return c.ended.IsZero() }
+
+// lostResponse reports whether the service may have done work of which the sender has heard nothing.
+func (c LoggedCall) lostResponse() bool {
+	return !c.inProgress() && c.response.Value == "" && (c.Status == 0 || Reply{Status: c.Status}.IsOutage())
+}
+
+// users returns the calls that have returned a receipt or a protected read of the participant.
+func users(calls []LoggedCall, participant string) (found []LoggedCall) {
+	for _, c := range calls {
+		if strings.Contains(c.response.Value, " "+participant+"=") || slices.Contains(c.response.Reads, participant) {
+			found = append(found, c)
+		}
+	}
+	return found
+}
+
+// OwnWork is what a CallLog cannot know about its request.
+type OwnWork struct{ InCaller, AskedToHold, UsedPool bool }
+
+// AdviceAfterSecondCall returns the remedy for the second call that a response reports, or "" if the log does not show its cause.
+func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string {
+	calls := l.Calls()
+	i := slices.IndexFunc(calls, func(c LoggedCall) bool { return c.response.Value == "failed second-call "+participant })
+	if i < 0 {
+		return ""
+	}
+	second := calls[i]
+	others := slices.Delete(calls, i, i+1)
+
+	if earlier := users(others, participant); len(earlier) > 0 {
+		if own.AskedToHold { // only the service knows why it has not used a hold
+			return ""
+		}
+		return adviceForPair(earlier[0].response, second.response)
+	}
+
+	repeatsLostCall := slices.ContainsFunc(others, func(c LoggedCall) bool { return c.host == second.host && c.lostResponse() })
+	seesWholeRun := own.InCaller && second.response.Leaf && !slices.ContainsFunc(others, LoggedCall.inProgress)
+	switch {
+	case repeatsLostCall:
+		return adviceRepeated
+	case !seesWholeRun:
+		return ""
+	case own.UsedPool || len(others) > 0:
+		return AdviceRepeatedOrShared
+	}
+	return adviceRepeated
+}
+
+// AdviceAfterProtectedRead returns the remedy for a read and a write in two database transactions.
+func (l *CallLog) AdviceAfterProtectedRead(participant string) string {
+	calls := users(l.Calls(), participant)
+	if len(calls) < 2 { // the request itself has read or written
+		return AdviceSameDatabase
+	}
+	return adviceForPair(calls[0].response, calls[len(calls)-1].response)
+}
+
+// adviceForPair returns the remedy for two calls that have used one database. Two names prove that it is shared only
+// if both are leaves: other services may have called the same third one, and a hold cures that.
+func adviceForPair(first, second Response) string {
+	if first.Leaf && second.Leaf && first.Service != second.Service {
+		return "The services " + first.Service + " and " + second.Service + " use the same database, and a hold cannot join them" + adviceIndependent
+	}
+	return adviceOnlyHold
+}

@@ -1,0 +1,129 @@
+package io.github.concordattx.internal.wire;
+
+import io.github.concordattx.internal.support.Timers;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+
+/**
+ * The calls of a request, for the report of a rollback (L14) and the advice after a second call (L3). No outcome depends
+ * on it. It is safe for concurrent use.
+ */
+public final class CallLog {
+    private static final String ONLY_HOLD = "Set the option hold on the caller's transaction (in Java, hold(true) or"
+            + " @ConcordatTransaction(hold = true)), so that a service runs all its calls in one database transaction;"
+            + " every service on the way must allow holds";
+    private static final String REPEATED = "A client or proxy has repeated a call that was already being served, as"
+            + " Dubbo does by default. Give that call a longer timeout, or turn off its retries";
+
+    private final List<Entry> entries = new ArrayList<>();
+
+    /** One request to a service. */
+    public static final class Entry {
+        private final String host;
+        private final long begun = Timers.now();
+        private volatile int status;
+        private volatile ResponseHeader header = ResponseHeader.MISSING;
+        /** Null while the call is in progress. */
+        private volatile Long ended;
+
+        private Entry(String host) {
+            this.host = host;
+        }
+
+        public void noteResponse(int responseStatus, ResponseHeader responseHeader) {
+            status = responseStatus;
+            header = responseHeader;
+        }
+
+        public void end() {
+            ended = Timers.now();
+        }
+
+        public String service() {
+            return header.service().isEmpty() ? host : header.service();
+        }
+
+        /** Returns 0 if there is no response. */
+        public int status() {
+            return status;
+        }
+
+        public long millis() {
+            return (hasEnded() ? ended : Timers.now()) - begun;
+        }
+
+        private boolean hasEnded() {
+            return ended != null;
+        }
+
+        /** Returns whether the service may have done work of which the sender has heard nothing. */
+        private boolean lostResponse() {
+            boolean isUnanswered = status == 0 || status == 502 || status == 503 || status == 504;
+            return hasEnded() && isUnanswered && header.equals(ResponseHeader.MISSING);
+        }
+
+        /** Returns whether it has returned a receipt or a protected read of the participant. */
+        private boolean hasUsed(String participant) {
+            return header.value().contains(" " + participant + "=")
+                    || header.reads().contains(participant);
+        }
+    }
+
+    public synchronized Entry begin(String host) {
+        Entry entry = new Entry(host);
+        entries.add(entry);
+        return entry;
+    }
+
+    /** Returns the calls in the order in which they began. */
+    public synchronized List<Entry> all() {
+        return List.copyOf(entries);
+    }
+
+    /** Returns the remedy for the second call that a response reports, if the log shows its cause. */
+    public Optional<String> adviceAfterSecondCall(Entry second, String participant, RunState run, boolean usedPool) {
+        List<Entry> others = all().stream().filter(call -> !call.equals(second)).toList();
+
+        Optional<Entry> first =
+                others.stream().filter(call -> call.hasUsed(participant)).findFirst();
+        if (first.isPresent()) {
+            // Only the service knows why it has not used a hold.
+            return run.holding == Holding.NOT_ASKED
+                    ? Optional.of(adviceForPair(first.get().header, second.header))
+                    : Optional.empty();
+        }
+        if (others.stream().anyMatch(call -> call.host.equals(second.host) && call.lostResponse())) {
+            return Optional.of(REPEATED);
+        }
+
+        boolean seesWholeRun = run.role == RunState.Role.CALLER
+                && second.header.leaf()
+                && others.stream().allMatch(Entry::hasEnded);
+        if (!seesWholeRun) {
+            return Optional.empty();
+        }
+
+        // If the run has other work, the same two causes remain as with a hold.
+        return Optional.of(usedPool || !others.isEmpty() ? Holding.ON.adviceForSecondCall() : REPEATED);
+    }
+
+    /** Returns the remedy for a read and a write in two database transactions. */
+    public String adviceAfterProtectedRead(String participant) {
+        List<Entry> users =
+                all().stream().filter(call -> call.hasUsed(participant)).toList();
+        if (users.size() < 2) { // The request itself has read or written.
+            return Holding.adviceForSameDatabase();
+        }
+        return adviceForPair(users.get(0).header, users.get(users.size() - 1).header);
+    }
+
+    /** Two names prove a shared database only for leaves. Others may have called one third service, which can hold. */
+    private static String adviceForPair(ResponseHeader first, ResponseHeader second) {
+        if (first.leaf() && second.leaf() && !first.service().equals(second.service())) {
+            return Holding.withIndependence("The services " + first.service() + " and " + second.service()
+                    + " use the same database, and a hold cannot join them");
+        }
+        return ONLY_HOLD;
+    }
+}

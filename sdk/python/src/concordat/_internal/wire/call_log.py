@@ -1,0 +1,93 @@
+"""The calls of a request, for the report of a rollback (L14) and the advice after a second call (L3)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from .failure import INDEPENDENT_CALLS, ONLY_HOLD, REPEATED, REPEATED_OR_SHARED, SAME_DATABASE
+from .response import ReceiptsHeader
+
+_NO_HEADER = ReceiptsHeader("")
+
+
+class LoggedCall:
+    """One request to a service."""
+
+    def __init__(self, host: str) -> None:
+        self.host = host
+        self.status = 0  # until there is a response
+        self.header = _NO_HEADER
+        self.begun = time.monotonic()
+        self.ended: float | None = None
+
+    def note_response(self, status: int, header: ReceiptsHeader | None) -> None:
+        self.status, self.header = status, header or _NO_HEADER
+
+    @property
+    def service(self) -> str:
+        return self.header.service or self.host
+
+    @property
+    def seconds(self) -> float:
+        return (self.ended or time.monotonic()) - self.begun
+
+    @property
+    def lost_response(self) -> bool:
+        """Whether the service may have done work of which the sender has heard nothing."""
+        return self.ended is not None and self.header is _NO_HEADER and self.status in (0, 502, 503, 504)
+
+    def has_used(self, participant: str) -> bool:
+        """Return whether it has returned a receipt or a protected read of the participant."""
+        return f" {participant}=" in self.header.value or participant in self.header.reads
+
+
+class CallLog:
+    """No outcome depends on it."""
+
+    def __init__(self) -> None:
+        self.calls: list[LoggedCall] = []  # in the order in which they began
+
+    @contextmanager
+    def record(self, host: str) -> Iterator[LoggedCall]:
+        call = LoggedCall(host)
+        self.calls.append(call)
+        try:
+            yield call
+        finally:
+            call.ended = time.monotonic()
+
+    def advice_after_second_call(
+        self, second: LoggedCall, participant: str, *, in_caller: bool, asked_to_hold: bool, used_pool: bool
+    ) -> str:
+        """Return the remedy for the second call that a response reports, or "" if the log does not show its cause."""
+        others = [call for call in self.calls if call is not second]
+
+        if first := next((call for call in others if call.has_used(participant)), None):
+            # Only the service knows why it has not used a hold.
+            return "" if asked_to_hold else _advice_for_pair(first.header, second.header)
+        if any(call.host == second.host and call.lost_response for call in others):
+            return REPEATED
+
+        sees_whole_run = in_caller and second.header.leaf and all(call.ended for call in others)
+        if not sees_whole_run:
+            return ""
+        return REPEATED_OR_SHARED if used_pool or others else REPEATED
+
+    def advice_after_protected_read(self, participant: str) -> str:
+        """Return the remedy for a read and a write in two database transactions."""
+        headers = [call.header for call in self.calls if call.has_used(participant)]
+        if len(headers) < 2:  # the request itself has read or written
+            return SAME_DATABASE
+        return _advice_for_pair(headers[0], headers[-1])
+
+
+def _advice_for_pair(first: ReceiptsHeader, second: ReceiptsHeader) -> str:
+    """Two names prove a shared database only for leaves. Others may have called one third service, which can hold."""
+    if first.leaf and second.leaf and first.service != second.service:
+        return (
+            f"the services {first.service} and {second.service} use the same database, and a hold cannot join them: "
+            f"{INDEPENDENT_CALLS}"
+        )
+    return ONLY_HOLD
