@@ -3,6 +3,7 @@ package io.github.concordattx.spring;
 import static org.assertj.core.api.Assertions.assertThat;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Isolation;
 import io.github.concordattx.Transaction;
 import io.github.concordattx.spring.internal.support.TestModeConfiguration;
 import jakarta.servlet.Filter;
@@ -27,6 +28,9 @@ class TestModeRoutesTest {
             Transaction transaction = context.getBean(Concordat.class).transaction();
             assertThat(transaction.call(() -> post(context)).value()).isEqualTo("active: true");
             assertThat(post(context)).isEqualTo("active: false");
+
+            Transaction serializable = transaction.isolation(Isolation.SERIALIZABLE);
+            assertThat(serializable.call(() -> post(context)).value()).contains("does not declare");
         });
     }
 
