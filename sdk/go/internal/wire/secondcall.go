@@ -18,8 +18,9 @@ const (
 
 	AdviceFailedCall = "A failed call may have ended the hold of a service behind it; in that case, run the whole transaction again"
 
-	adviceIndependent = ": declare both independent, with the route's option independent (in Go: Route.Independent; in a caller, call concordat.Independent first). " +
-		"They then do not see each other's writes, wait for each other's locks, and " + riskOfIndependence + "; so if they share rows, or the transaction is serializable, let one of them do the work"
+	adviceIndependent = ": let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, and " + riskOfIndependence +
+		"; only if they share no rows and the transaction is not serializable, " +
+		"declare both independent, with the route's option independent (in Go: Route.Independent; in a caller, call concordat.Independent first)"
 
 	riskOfIndependence = "can lose updates" // the suite in test/sdk requires these words in the advice of every library
 )

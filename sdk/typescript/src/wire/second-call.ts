@@ -1,8 +1,9 @@
 /** The suite in test/sdk requires these words wherever a library offers independent calls. */
 const RISK_OF_INDEPENDENCE = "can lose updates";
 export const INDEPENDENT =
-  "declare both independent, with the route's option independent (independent: true; in a caller, call independent() first). " +
-  `They then do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}; so if they share rows, or the transaction is serializable, let one of them do the work`;
+  `let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}; ` +
+  "only if they share no rows and the transaction is not serializable, " +
+  "declare both independent, with the route's option independent (independent: true; in a caller, call independent() first)";
 
 export const SAME_DATABASE = `two services, a service and the caller, or two pools use the same database, and a hold cannot join them: ${INDEPENDENT}`;
 export const ONLY_HOLD =

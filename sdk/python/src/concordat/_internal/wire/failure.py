@@ -12,9 +12,10 @@ LOCK_TIMEOUT: Final = "lock-timeout"
 
 # Advice in the message about a second call.
 INDEPENDENT_CALLS: Final = (
-    "declare both independent, with the route's option independent (independent=True; in a caller, call "
-    "concordat.independent() first). They then do not see each other's writes, wait for each other's locks, and can "
-    "lose updates; so if they share rows, or the transaction is serializable, let one of them do the work"
+    "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, "
+    "and can lose updates; only if they share no rows and the transaction is not serializable, declare both "
+    "independent, with the route's option independent (independent=True; in a caller, call concordat.independent() "
+    "first)"
 )
 SAME_DATABASE: Final = (
     "two services, or a service and the caller, use the same database, and a hold cannot join them: "

@@ -33,9 +33,10 @@ public enum Holding {
     }
 
     static String withIndependence(String remedy) {
-        return remedy + ": declare both independent, with the route's option independent (in Spring,"
-                + " independent=true in concordat.routes; in a caller, call Concordat.independentCalls() first)."
-                + " They then do not see each other's writes, wait for each other's locks, and " + RISK
-                + "; so if they share rows, or the transaction is serializable, let one of them do the work";
+        return remedy + ": let one of them do the work. Independent branches do not see each other's writes,"
+                + " wait for each other's locks, and " + RISK
+                + "; only if they share no rows and the transaction is not serializable,"
+                + " declare both independent, with the route's option independent (in Spring,"
+                + " independent=true in concordat.routes; in a caller, call Concordat.independentCalls() first)";
     }
 }
