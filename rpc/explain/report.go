@@ -199,8 +199,8 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	case isRolledBack:
 		e.State = RolledBack
 		e.Summary = "its caller reports that it rolled back because of " + cause + "." +
-			IfSet(" The service %s.", e.Interactive.lastFailedCall()) +
-			IfSet(" The work that it had prepared in %s is undone.", strings.Join(t.GetParticipants(), ", "))
+			IfSet(" The work that it had prepared in %s is undone.", strings.Join(t.GetParticipants(), ", ")) +
+			IfSet(" The service %s.", e.Interactive.lastFailedCall())
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id can be used again")
 		e.Advice = nil
 	case e.State == Unknown && len(e.PreparedAt) == 0:
