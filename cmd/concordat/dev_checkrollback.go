@@ -109,6 +109,9 @@ func rollbackCheckText(r *pb.RollbackCheck) *text {
 	}
 
 	addCauses(t, r)
+	if r.GetPassed() {
+		t.line("\nNot checked: code after the commit, writes that commit later than --wait, messages, files and caches.")
+	}
 	return t.line("\n%s.", verdictText(r))
 }
 
@@ -145,8 +148,9 @@ A transaction included %s, but these writes were not part of it. The usual cause
   - They ran before or after the transaction, were marked as local, or used a one-phase commit.`
 
 	adviceForChanges = `
-The changes are still in the database. For remedies, see docs/guides/testing.md#when-a-table-changes.
-If a table is meant to change without a commit, as sessions are, exclude it with --ignore TABLE.`
+The changes are still in the database. Reset the data before you check again, because a write of the
+same values cannot be seen. For remedies, see docs/guides/testing.md#when-a-table-changes.
+If a table is meant to change without a commit, as sessions and error logs are, exclude it with --ignore TABLE.`
 )
 
 // addCauses adds only the causes that fit what the check has seen.
@@ -182,6 +186,7 @@ func verdictText(r *pb.RollbackCheck) string {
 		verdict = "PASSED"
 	}
 	return fmt.Sprintf("%s: %s rolled back, %s changed", verdict, counted(len(r.GetRolledBack()), "transaction"), counted(len(r.GetChanges()), "table")) +
+		when(len(r.GetFailed()) > 0, ", "+counted(len(r.GetFailed()), "transaction")+" not checked to the end") +
 		when(len(r.GetUnchecked()) > 0, ", "+counted(len(r.GetUnchecked()), "database")+" not checked")
 }
 

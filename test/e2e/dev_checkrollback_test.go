@@ -107,7 +107,7 @@ func checkFindsEscapes(t *testing.T, d *dev, s shop) {
 
 func checkNeedsSomethingToCheck(t *testing.T, d *dev, s shop) {
 	expectAll(t, d.check(1, []string{"true"}), "FAILED: no transaction rolled back, no table changed.")
-	expectAll(t, d.check(1, s.leaky("transaction", "no SQL")), "Failed before the commit", "No transaction tried to commit")
+	expectAll(t, d.check(1, s.leaky("transaction", "no SQL")), "Failed before the commit", "1 transaction not checked to the end.", "No transaction tried to commit")
 	expectAll(t, d.check(1, s.leaky("one-phase", "SELECT 1")), "shop orders 1 row inserted", "one-phase commit", "no transaction rolled back")
 	expectAll(t, d.check(1, s.leaky("transaction", "SELECT 1"), "--ignore", "*"), "no table to check")
 }

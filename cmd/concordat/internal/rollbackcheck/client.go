@@ -87,6 +87,8 @@ func describe(err error) error {
 		return errors.New("interrupted; commits resume")
 	case rpc.ReasonConflictingState:
 		return errors.New(e.Message)
+	case rpc.ReasonConnectionLost:
+		return fmt.Errorf("no result, because 'concordat dev' has stopped or this check was suspended; run it again: %w", e)
 	default:
 		return e
 	}
