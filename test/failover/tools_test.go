@@ -86,9 +86,7 @@ var (
 
 // runToolWithKills reports false if the tool has met a documented exception, and was cancelled as the alert advises.
 func (s *system) runToolWithKills(password string, tool []string) (finished bool) {
-	// The tool will have to wait for this orphan.
-	orphan := s.killCallerAt(prepareOfBranch)
-	eventually.True(s.t, "the killed caller has left a branch", func() bool { return strings.Contains(fmt.Sprint(s.prepared(s.kind(), s.admin())), orphan) })
+	s.leaveOrphan() // the tool will have to wait for it
 
 	var output strings.Builder
 	cmd := exec.CommandContext(cluster.Within(s.t, 3*cluster.Patience), tool[0], tool[1:]...)
@@ -135,8 +133,13 @@ func (s *system) cancelAsAdvised(summary string) {
 // blockAnAdmission causes a documented exception: maintenance begins on a restarted server before the cluster has checked it.
 func (s *system) blockAnAdmission() {
 	s.settle()
-	delivered := s.commitWithoutBank()
 	filter(s.agents, func([]byte) bool { return false })
+	// The check must look for the marker of this commit, which no watermark covers.
+	committed := make(chan request, 1)
+	before := len(s.ledger(s.directBooks))
+	go func() { committed <- s.request(interactive, s.bank) }()
+	eventually.True(s.t, "books has the transfer", func() bool { return len(s.ledger(s.directBooks)) > before })
+	s.leaveOrphan() // only an admitted server may roll it back
 	s.crash()
 	s.restart()
 
@@ -145,8 +148,7 @@ func (s *system) blockAnAdmission() {
 		rebuild = "ALTER TABLE concordat_" + g.database + ".concordat_marker FORCE"
 		waiting = "SELECT id FROM information_schema.processlist WHERE info LIKE 'ALTER%' AND time > 1"
 	}
-	filter([]*address{s.app}, func([]byte) bool { return false }) // the caller must not commit its branch itself
-	query(s.t, s.admin(), waiting)                                // discards the broken connections
+	query(s.t, s.admin(), waiting) // discards the broken connections
 	ended := make(chan error, 1)
 	go func() {
 		_, err := s.admin().ExecContext(cluster.Within(s.t, 2*cluster.Patience), rebuild)
@@ -159,8 +161,13 @@ func (s *system) blockAnAdmission() {
 	if <-ended == nil {
 		s.t.Errorf("%s was not cancelled", rebuild)
 	}
-	delivered()
+	<-committed
 	s.startLoad()
+}
+
+func (s *system) leaveOrphan() {
+	id := s.killCallerAt(prepareOfBranch)
+	eventually.True(s.t, "the killed caller has left a branch", func() bool { return strings.Contains(fmt.Sprint(s.prepared(s.kind(), s.admin())), id) })
 }
 
 // killCallerAt starts a caller's process, and kills it just before a statement of its transfer reaches bank. The
