@@ -42,7 +42,7 @@ func Run(ctx context.Context, dev pb.DevClient, options Options) (*pb.RollbackCh
 	var status int
 	group, running := errgroup.WithContext(ctx)
 	group.Go(func() (err error) {
-		defer context.AfterFunc(running, closeStream)
+		defer func() { context.AfterFunc(running, closeStream) }() // once the command has ended, an interrupt closes it again
 		if status, err = options.Command(running); err != nil {
 			return fmt.Errorf("the command was not started: %w", err)
 		}
