@@ -49,6 +49,9 @@ func (s *store) Bind(ctx context.Context, b resource.Binding) error {
 // bind is Bind, and runs also in the same transaction, which has locked the participant's row.
 func (s *store) bind(ctx context.Context, b resource.Binding, also func(pgx.Tx) error) error {
 	bind := func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, sqlLockForWriting("concordat.participant")); err != nil {
+			return err
+		}
 		old, err := s.readIdentity(ctx, tx.Conn(), "FOR UPDATE")
 		if err != nil {
 			return err

@@ -111,6 +111,10 @@ func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 		_, err := tx.Exec(ctx, sqlRaiseFloor, name, sqlbranch.EncodeAttempt(floor))
 		return wrap("raise the floor", err)
 	}
+
+	if _, err := tx.Exec(ctx, sqlLockForWriting("concordat.entry, concordat.overlay, concordat.participant")); err != nil {
+		return wrap("lock the journal", err)
+	}
 	if err := s.checkWatermark(ctx, tx.Conn()); err != nil {
 		return err
 	}

@@ -102,6 +102,39 @@ func TestMaintenanceDoesNotBlockSettling(t *testing.T) {
 	}
 }
 
+// Each call arrives when REINDEX has locked a table, but not yet its index.
+func TestReindexDoesNotDeadlockWithTheAgent(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	admin, ctx := connect(t, server.AdminDSN(b.name)), within(t)
+	finished := work("finished", 1, addOne("k"))
+	mustRun(t, s, finished)
+
+	bind := func() error { return s.Bind(ctx, resource.Binding{ClusterID: "c1", Generation: 1, Term: 2}) }
+	forget := func() error {
+		return s.Forget(ctx, rpc.Attempt{Generation: 1, Term: 1, Sequence: 2}, []resource.Ref{finished.Ref})
+	}
+	commitUnknown := func() error {
+		_, err := s.Commit(ctx, work("unknown", 3).Ref)
+		return err
+	}
+	for _, c := range []struct {
+		table string
+		call  func() error
+	}{{"participant", bind}, {"participant", forget}, {"entry", forget}, {"overlay", forget}, {"overlay", commitUnknown}} {
+		do(t, admin, "BEGIN", "LOCK concordat."+c.table+" IN SHARE MODE")
+		ended := make(chan error, 1)
+		go func() {
+			_, err := branchtest.RetryTransient(ctx, func() (any, error) { return nil, c.call() })
+			ended <- err
+		}()
+		waitFor(t, b.direct(), 1, "wait_event = 'relation'")
+
+		do(t, admin, "SET LOCAL lock_timeout = 1", "REINDEX TABLE concordat."+c.table, "COMMIT")
+		must(t, <-ended)
+	}
+}
+
 // In the exceptions, the wait ends with an error, and the blocker's Cancel lets the next try succeed.
 func TestBlockerIsNamed(t *testing.T) {
 	t.Parallel()

@@ -126,6 +126,7 @@ func (s *store) withEntryLock(ctx context.Context, conn *pgx.Conn, id string, ch
 	return s.options.writeHook(func() error {
 		return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 			lock := &pgx.Batch{}
+			lock.Queue(sqlLockForWriting("concordat.overlay"))
 			lock.Queue(sqlLockTimeout, milliseconds(fenceWait))
 			lock.Queue(sqlTakeEntry, s.options.Name, id, []byte{})
 			if err := tx.SendBatch(ctx, lock).Close(); err != nil {

@@ -24,6 +24,10 @@ const (
 	sqlDiffers = ` OPERATOR(pg_catalog.<>) `
 )
 
+// sqlLockForWriting must begin a transaction that reads tables before it writes to them. REINDEX first keeps writers out
+// of a table, and then waits for the readers of its indexes. It would deadlock with a reader that turns into a writer.
+func sqlLockForWriting(tables string) string { return "LOCK " + tables + " IN ROW EXCLUSIVE MODE" }
+
 // sqlFail returns an expression that raises an error.
 func sqlFail(code, reason string) string { return "concordat.fail('" + code + "', '" + reason + "')" }
 
