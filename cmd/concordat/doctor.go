@@ -275,8 +275,8 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	d, err := c.DescribeParticipant(ctx, p.GetName())
 	for _, alert := range d.GetAlerts() {
-		if alert.GetName() == "nodes" { // every other check would fail for this reason
-			return append(list, finding{about, levelBroken, "nodes", alert.GetSummary(), alert.GetAction()})
+		if name := alert.GetName(); name == "nodes" || name == "blocked" { // the other checks would fail for this reason
+			return append(list, finding{about, levelBroken, name, alert.GetSummary(), alert.GetAction()})
 		}
 	}
 	answers := func(e *pb.EndpointState) bool { return e.GetProblem() == "" }
