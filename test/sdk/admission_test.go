@@ -370,7 +370,7 @@ func suspendAdmission(c *C) (admit func()) {
 	tx, err := c.A.BeginTx(c.Context(), nil)
 	c.Must(err)
 	for _, statement := range []string{
-		"UPDATE " + row + " SET epoch = epoch + 1",
+		"UPDATE " + row + " SET epoch = epoch + 1, instance = concat(instance, '-former')",
 		"UPDATE " + published + " SET instance = concat(instance, '-former')",
 	} {
 		_, err = tx.Exec(statement)
