@@ -25,6 +25,8 @@ public final class Signing {
             "read-only",
             "reason",
             "serializable",
+            "service",
+            "leaf",
             "unavailable");
     private static final Pattern END = Pattern.compile("prepare|drop");
     private static final long CLOCK_SKEW = 30_000;
