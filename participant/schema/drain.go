@@ -38,7 +38,7 @@ type DrainLock interface {
 // ErrLockLost is an error of DrainLock.EarlierBranches.
 var ErrLockLost = errors.New("the session that held the drain's lock has ended")
 
-// DrainHolder is who holds the drain's lock, or waits for it. Any user can take that lock. The zero value is nobody.
+// DrainHolder identifies the holder of the drain's lock, or a waiter for it. Any user can take that lock. The zero value means that it is free.
 type DrainHolder struct {
 	Name   string // never has the text of a statement, which may contain a secret
 	Remedy string // how to release the lock

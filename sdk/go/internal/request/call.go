@@ -222,7 +222,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	return callResult{reply.Receipts[0], receipts, response.Tickets, response.ReadOnly}, nil
 }
 
-// secondCallAdvice returns the remedy from whoever knows most about the second call that a response reports.
+// secondCallAdvice returns the remedy for a reported second call: from the call log, or else from the service.
 func (cs *Calls) secondCallAdvice(participant string, response wire.Response) string {
 	own := wire.OwnWork{InCaller: !cs.inService, AskedToHold: cs.sender.Header.Hold, UsedPool: cs.usedPool()}
 	if advice := cs.Log.AdviceAfterSecondCall(participant, own); advice != "" {
