@@ -16,24 +16,27 @@ import (
 )
 
 // The systems of branchCost; their names begin with that of the server.
-const branchByHand, plainBranch, branchWithSetting = "-branch-by-hand", "-branch", "-branch, one listed setting"
+const (
+	branchByHand, plainBranch, branchWithSetting = "-branch-by-hand", "-branch", "-branch, one listed setting"
+	localRead, readOnlyBranch                    = "-local-read", "-branch, read-only"
+)
 
 // The machine's speed changes within a second. So the systems of branchCost take turns in many short rounds, and each
-// is compared with by hand in the same round.
+// is compared with its reference in the same round.
 const (
 	branchRoundLength = 50 * time.Millisecond
 	maxBranchRounds   = 100
 )
 
 // branchCost measures the database's processor time for a branch with one UPDATE, as sdk/go sends it, against two-phase
-// commit by hand. No node and no agent runs meanwhile, so the figure changes only with the library and the routines.
+// commit by hand, and for a branch with one SELECT against a local transaction. No node and no agent runs meanwhile, so
+// the figures change only with the library and the routines.
 func branchCost(ctx context.Context, b *bench, db *server) {
 	c, dsns := b.newTestbed("branch").startLedgers(ctx, db)
 	check(c.Close()) // it was needed only to admit the databases
 	pools, client := b.openPools(db, dsns), c.bed.clientWithoutCluster()
 
-	branchIn := func(name string, pool *sql.DB) *system {
-		wrapped := concordat.WrapDB(pool)
+	branchIn := func(name string, wrapped *sql.DB) *system {
 		return &system{name: db.name + name, do: func(ctx context.Context, _ int, number uint64) error {
 			_, err := client.Transaction(ctx, func(ctx context.Context) error { return db.update(ctx, wrapped, 0, number) })
 			return err
@@ -42,11 +45,21 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 	byHand := &system{name: db.name + branchByHand, do: func(ctx context.Context, _ int, number uint64) error {
 		return db.commitByHand(ctx, pools[:1], number, onlyFirst, func(i int, conn *sql.Conn) error { return db.update(ctx, conn, i, number) })
 	}}
-	systems := []*system{byHand, branchIn(plainBranch, pools[0])}
+	wrapped := concordat.WrapDB(pools[0])
+	readOnly := &system{name: db.name + readOnlyBranch, do: func(ctx context.Context, _ int, number uint64) error {
+		_, err := client.Transaction(ctx, func(ctx context.Context) error { return db.read(ctx, wrapped, number) })
+		return err
+	}}
+	readLocally := &system{name: db.name + localRead, do: func(ctx context.Context, _ int, number uint64) error {
+		return inLocalTransaction(ctx, pools[0], func(tx *sql.Tx) error { return db.read(ctx, tx, number) })
+	}}
+
+	branches := []*system{branchIn(plainBranch, wrapped), readOnly}
 	if db.listSetting != nil {
 		check(db.listSetting(ctx, dsns[1]))
-		systems = append(systems, branchIn(branchWithSetting, pools[1]))
+		branches = append(branches, branchIn(branchWithSetting, concordat.WrapDB(pools[1])))
 	}
+	systems := append([]*system{byHand, readLocally}, branches...)
 
 	for _, s := range systems {
 		b.warmUp(ctx, s, usualCallers, 2*b.Warmup)
@@ -58,11 +71,13 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 			cpu[systems[i]] = cpuOfOperation(ctx, systems[i], processes, min(b.Duration, branchRoundLength))
 		}
 
-		for _, s := range systems {
-			b.add(s.name, withoutCluster, branchCPU, cpu[s])
-			if s != byHand {
-				b.add(s.name, withoutCluster, timesByHand, cpu[s]/cpu[byHand])
+		for _, s := range branches {
+			reference := byHand
+			if s == readOnly {
+				reference = readLocally
 			}
+			b.add(s.name, withoutCluster, branchCPU, cpu[s])
+			b.add(s.name, withoutCluster, timesReference, cpu[s]/cpu[reference])
 		}
 	}
 }
@@ -98,11 +113,11 @@ func cpuOfOperation(ctx context.Context, s *system, processes []int, d time.Dura
 
 // branchTable shows the results of branchCost in this tree.
 func (r *results) branchTable() (table string) {
-	for _, f := range r.conditions(timesByHand) {
+	for _, f := range r.conditions(timesReference) {
 		if f.Tree != here {
 			continue
 		}
-		ratios := r.values(f.System, withoutCluster, timesByHand)
+		ratios := r.values(f.System, withoutCluster, timesReference)
 		low, high := confidence(ratios)
 		cpu := median(r.values(f.System, withoutCluster, branchCPU))
 		table += fmt.Sprintf("| %s | %s | %.2f (%.2f–%.2f) |\n", f.System, number(cpu), median(ratios), low, high)
@@ -110,5 +125,5 @@ func (r *results) branchTable() (table string) {
 	if table == "" {
 		return ""
 	}
-	return fmt.Sprintf("| system | %s | %s (95 %% confidence) |\n|---|---:|---:|\n%s", branchCPU, timesByHand, table)
+	return fmt.Sprintf("| system | %s | %s (95 %% confidence) |\n|---|---:|---:|\n%s", branchCPU, timesReference, table)
 }

@@ -67,14 +67,7 @@ func (c *cluster) withdrawals(db *server, pool *sql.DB, client *concordat.Client
 	}
 
 	local = counted(&system{name: db.name + localOnly, nodes: pids(), others: db.processes}, func(ctx context.Context, number uint64) error {
-		tx, err := pool.BeginTx(ctx, nil)
-		if err != nil {
-			return err
-		}
-		if err := db.update(ctx, tx, 0, number); err != nil {
-			return errors.Join(err, tx.Rollback())
-		}
-		return tx.Commit()
+		return inLocalTransaction(ctx, pool, func(tx *sql.Tx) error { return db.update(ctx, tx, 0, number) })
 	})
 
 	wrapped := concordat.WrapDB(pool)
@@ -86,6 +79,17 @@ func (c *cluster) withdrawals(db *server, pool *sql.DB, client *concordat.Client
 		return err
 	})
 	return local, inOnePhase, inTwoPhases
+}
+
+func inLocalTransaction(ctx context.Context, pool *sql.DB, work func(*sql.Tx) error) error {
+	tx, err := pool.BeginTx(ctx, nil)
+	if err != nil {
+		return err
+	}
+	if err := work(tx); err != nil {
+		return errors.Join(err, tx.Rollback())
+	}
+	return tx.Commit()
 }
 
 // requests returns transfers with the reads of a request, by hand and through sdk/go.
@@ -117,11 +121,15 @@ func (db *server) update(ctx context.Context, q queryer, i int, number uint64) e
 	return err
 }
 
+// read reads one account.
+func (db *server) read(ctx context.Context, q queryer, number uint64) error {
+	return q.QueryRowContext(ctx, "SELECT balance FROM acct WHERE id = "+db.parameter, number%accounts).Scan(new(int64))
+}
+
 // readAndUpdate is the work of a request in database i.
 func (db *server) readAndUpdate(ctx context.Context, q queryer, i int, number uint64) error {
 	for offset := range uint64(readsOfRequest) {
-		var balance int64
-		if err := q.QueryRowContext(ctx, "SELECT balance FROM acct WHERE id = "+db.parameter, (number+offset)%accounts).Scan(&balance); err != nil {
+		if err := db.read(ctx, q, number+offset); err != nil {
 			return err
 		}
 	}

@@ -26,7 +26,7 @@ const (
 	nodeCPU        = "CPU of nodes us"
 	otherCPU       = "CPU of others us"
 	branchCPU      = "CPU of the database us"
-	timesByHand    = "times by hand"
+	timesReference = "times the reference"
 	idleCPU        = "% of a core, three nodes"
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
@@ -181,7 +181,7 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, timesByHand, idleCPU, untilAnswer, untilSettled, untilDrained) {
+	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, timesReference, idleCPU, untilAnswer, untilSettled, untilDrained) {
 		if f.Tree == here || f.Name == p50 && f.Condition != clients(1) {
 			continue
 		}
