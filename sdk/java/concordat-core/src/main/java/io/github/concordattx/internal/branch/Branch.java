@@ -50,7 +50,7 @@ public final class Branch {
     private final ReentrantLock lock = new ReentrantLock(true);
 
     /** Null while the branch has no connection. */
-    private Dialect dialect;
+    private volatile Dialect dialect;
     /** The places for held branches in the pool, if this branch has one of them; or else null. */
     private Semaphore places;
 
@@ -108,6 +108,11 @@ public final class Branch {
 
     public boolean hasBegun() {
         return begun;
+    }
+
+    /** Returns whether the branch has begun and still has its connection, so that ending it takes a round trip. */
+    public boolean isOpen() {
+        return begun && dialect != null;
     }
 
     public boolean looksLikeWriter() {

@@ -17,7 +17,7 @@ public final class Pool {
     public final DataSource dataSource;
     final String participant;
     private final boolean declaredPlain;
-    private final boolean plainPool;
+    private final boolean known;
     /** The mode in which the pool hands out connections. */
     private volatile boolean autoCommit = true;
     /**
@@ -38,7 +38,7 @@ public final class Pool {
         this.dataSource = dataSource;
         this.participant = participant;
         this.declaredPlain = declaredPlain;
-        plainPool = declaredPlain || KnownPools.contains(dataSource);
+        known = KnownPools.contains(dataSource);
     }
 
     public Pool withParticipant(String name) {
@@ -51,7 +51,7 @@ public final class Pool {
 
     /** Returns whether all its connections are alike. */
     public boolean isPlain() {
-        return plainPool;
+        return declaredPlain || known;
     }
 
     public boolean isKnownAsPostgres() {
@@ -83,8 +83,13 @@ public final class Pool {
         return !declaredPlain && KnownPools.hasCheckoutHooks(dataSource);
     }
 
+    /** An unknown data source, or an application's hook, may expect a connection to return on the thread that took it. */
+    public boolean mayDependOnThread() {
+        return !known || KnownPools.hasCheckoutHooks(dataSource);
+    }
+
     public void checkUseInRun(RunState run) {
-        if (!plainPool) {
+        if (!isPlain()) {
             throw run.refuse(
                     dataSource.getClass().getName() + " is not a known pool, and may choose a database or tenant for"
                             + " each connection. If it does, wrap the pools behind it in ConcordatDataSource, or in Spring make them"

@@ -48,7 +48,7 @@ final class Report {
         isNews = false;
     }
 
-    /** The function has thrown an exception of its own. */
+    /** The function has thrown an exception of its own, or the prepare was interrupted or has thrown one. */
     void functionFailed(Request request, Throwable error) {
         boolean cancelled = Thread.currentThread().isInterrupted() || error instanceof InterruptedException;
         String kind = request.run.wasUnavailable() ? "UNAVAILABLE" : "APPLICATION_ERROR";

@@ -86,8 +86,7 @@ final class Run {
                 return new Result<>(value, request.run.id, List.of(), commitOnePhase());
             }
 
-            own = request.prepare(null, false);
-            giveUpIfFailed();
+            prepare();
             return new Result<>(value, request.run.id, commit(), false);
         } finally {
             request.close();
@@ -99,9 +98,7 @@ final class Run {
         T value;
         try {
             value = FrameworkHooks.call(request, function);
-            if (Thread.currentThread().isInterrupted()) {
-                throw new CancellationException("transaction " + request.run.id + ": cancelled by an interrupt");
-            }
+            checkInterrupt();
         } catch (Throwable e) {
             request.run.checkTimeout();
             giveUp();
@@ -115,6 +112,24 @@ final class Run {
 
         request.finishWork();
         return value;
+    }
+
+    private void prepare() throws Failed {
+        try {
+            own = request.prepare(null, false);
+            checkInterrupt(); // This is the last moment at which the caller can roll back by itself.
+        } catch (RuntimeException | Error e) {
+            giveUp();
+            report.functionFailed(request, e);
+            throw e;
+        }
+        giveUpIfFailed();
+    }
+
+    private void checkInterrupt() {
+        if (Thread.currentThread().isInterrupted()) {
+            throw new CancellationException("transaction " + request.run.id + ": cancelled by an interrupt");
+        }
     }
 
     private void giveUpIfFailed() throws Failed {

@@ -7,13 +7,15 @@ import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.localtx.CallBoundary;
 import io.github.concordattx.internal.localtx.LocalBranch;
+import io.github.concordattx.internal.support.Parallel;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
-import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
+import java.util.function.Function;
 import javax.sql.DataSource;
 
 /** The branches of a request: one for each pool that it uses. It is safe for concurrent use. */
@@ -58,17 +60,11 @@ public final class Branches {
         return all().stream().anyMatch(Branch::hasTriedToPrepare);
     }
 
-    /** Prepares them until the run has a failure, and returns their receipts. See {@link Request#prepare}. */
+    /** Prepares them, and returns their receipts. None starts once the run has a failure. See {@link Request#prepare}. */
     List<Receipt> prepare(Branch watched, boolean early) {
-        List<Receipt> own = new ArrayList<>();
-        for (LocalBranch local : locals()) {
-            Receipt receipt =
-                    run.failure() == null ? local.endWorkAndPrepare(local.branch.equals(watched), early) : null;
-            if (receipt != null) {
-                own.add(receipt);
-            }
-        }
-        return own;
+        List<Receipt> receipts = concurrently(
+                local -> run.failure() == null ? local.endWorkAndPrepare(local.branch.equals(watched), early) : null);
+        return receipts.stream().filter(Objects::nonNull).toList();
     }
 
     /** Returns those that have had a statement. The others have only taken a connection. */
@@ -89,12 +85,23 @@ public final class Branches {
 
     /** Commits or rolls back a caller's own branches, and returns whether all are settled. */
     public boolean settle(boolean commit) {
-        return Timers.uninterrupted(() -> {
-            boolean settled = true;
-            for (Branch branch : all()) {
-                settled &= branch.settle(commit);
-            }
-            return settled;
-        });
+        List<Boolean> settled = concurrently(local -> Timers.uninterrupted(() -> local.branch.settle(commit)));
+        return !settled.contains(false);
+    }
+
+    /** Applies a step to all. This thread takes the first open branch, so a request with one database needs no other. */
+    private <R> List<R> concurrently(Function<LocalBranch, R> step) {
+        List<LocalBranch> locals = locals();
+        List<LocalBranch> offloaded = locals.stream()
+                .filter(local -> local.branch.isOpen())
+                .skip(1)
+                .filter(local -> !mustStayOnThread(local.branch))
+                .toList();
+        return Parallel.map(locals, offloaded::contains, step);
+    }
+
+    /** In test mode, a branch may be part of a transaction that the test's framework has bound to this thread. */
+    private boolean mustStayOnThread(Branch branch) {
+        return run.role == RunState.Role.TEST || branch.pool.mayDependOnThread();
     }
 }

@@ -162,6 +162,9 @@ public final class Incoming implements Joined {
         Branch watched = branchToWatch();
         List<Receipt> receipts = new ArrayList<>(request.prepare(watched, handlerIsRunning()));
         receipts.addAll(request.run.receipts.all());
+        if (request.run.failure() != null) {
+            request.branches.all().forEach(branch -> branch.settle(false)); // No receipt will be sent (A3).
+        }
         request.close();
         request.run.throwFailure();
 

@@ -30,7 +30,7 @@ public final class Timers {
 
     private Timers() {}
 
-    private static Thread daemon(Runnable task) {
+    static Thread daemon(Runnable task) {
         Thread thread = new Thread(null, task, "concordat", 0, false);
         thread.setDaemon(true);
         return thread;
