@@ -27,6 +27,15 @@ func lastsUntilCommit(c *C, db *Database, key string, steps ...Step) {
 }
 
 var sessionLockCases = []Case{
+	// With another key, a second call through a library in another language would go unnoticed.
+	{Name: "L3/the library computes the key of the run's lock as the database would", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		const locksOfRun = `SELECT count(*)::text FROM pg_locks WHERE pid = pg_backend_pid() AND objsubid = 1
+			AND (classid::bigint << 32 | objid::bigint) = concordat.lock_key(split_part(current_setting('concordat.branch'), ' ', 1))`
+
+		for range 10 { // half of all keys are negative
+			c.Request(Query("b", locksOfRun)).OK("1")
+		}
+	}},
 	{Name: "L6/a session lock of MariaDB or MySQL is refused, also in a function", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, take := range []string{"SELECT GET_LOCK('%s', 0)", "SELECT take_lock(%s)"} {
 			lock := Unique("")

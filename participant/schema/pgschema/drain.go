@@ -15,7 +15,7 @@ import (
 // drainKey is the first key of the drain lock, an advisory lock whose second key is 0. Every branch shares that lock
 // from its begin until it commits or rolls back, and a drain requests it exclusively. PostgreSQL refuses the lock to
 // later branches while that request waits, and grants the request when the earlier ones have ended.
-const drainKey = "1668247140" // "cond" in ASCII; begin_branch has it too
+const drainKey = "1668247140" // "cond" in ASCII; the routine drain_lock has it too
 
 const (
 	// SQLShareDrainLock is what a branch evaluates at its begin. It is false during a drain.

@@ -17,6 +17,8 @@
 --
 -- Cost: every branch runs begin_branch and mark_branch, so their usual path has only one query, the marker's INSERT. A
 -- branch checks what its statements name, and the settings that setup has listed. It does not search for more.
+-- PL/pgSQL initializes an expression anew in every transaction, including the parts that it then skips. Their
+-- expressions are therefore few and small, and leave rare cases to other functions.
 -- 'make bench-branch' shows what a change costs.
 --
 -- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
@@ -27,19 +29,27 @@
 -- its own, and so run code as the caller. Therefore a routine fixes its search path. A few cannot, because they must see
 -- or change the caller's path, or because PostgreSQL should inline them. Those are in LANGUAGE sql and qualify every name.
 -- TestRoutinesIgnoreTheSearchPath checks both rules. Libraries leave out each argument caller_path, whose default is
--- computed before the routine fixes its own path.
+-- computed before the routine fixes its own path. The fixed path also keeps a routine's cached plans valid in an
+-- application that changes its path for each tenant.
 --
 -- All their settings and locks end with the branch, so the routines work through a pooler in transaction mode.
 -- 'concordat database setup' installs the routines. Later versions keep the signatures of those that begin, end and
 -- look up a branch. Those for settings and advisory locks are unstable.
 
+-- Whether the current value of a timeout is longer than this.
+CREATE OR REPLACE FUNCTION concordat.timeout_exceeds(setting text, milliseconds integer)
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN current_setting(setting)::interval > interval '1 ms' * milliseconds;
+END
+$$;
+
 -- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
 -- Returns the new value, or NULL if nothing has changed.
 CREATE OR REPLACE FUNCTION concordat.shorten_timeout(setting text, milliseconds integer)
 RETURNS text LANGUAGE sql AS $$
-	SELECT CASE WHEN pg_catalog.current_setting(setting) OPERATOR(pg_catalog.=) '0'
-			OR pg_catalog.current_setting(setting)::interval OPERATOR(pg_catalog.>) (interval '1 ms' OPERATOR(pg_catalog.*) milliseconds)
-		THEN pg_catalog.set_config(setting, greatest(milliseconds, 1)::pg_catalog.text, true)
+	SELECT CASE WHEN pg_catalog.current_setting(setting) OPERATOR(pg_catalog.=) '0' OR concordat.timeout_exceeds(setting, milliseconds)
+		THEN pg_catalog.set_config(setting, milliseconds::pg_catalog.text, true)
 	END
 $$;
 
@@ -49,11 +59,12 @@ RETURNS bigint LANGUAGE sql AS $$
 	SELECT pg_catalog.textcat('x', pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint
 $$;
 
--- The two settings that decide whose tables a statement reaches, in the form of concordat.expected_settings.
-CREATE OR REPLACE FUNCTION concordat.role_and_path(caller_path text)
-RETURNS jsonb LANGUAGE sql AS $$
-	SELECT pg_catalog.jsonb_build_object('role', pg_catalog.current_setting('role'), 'search_path', caller_path)
-$$;
+-- The first halves of the keys of a branch's two other advisory locks: "cont" and "cond" in ASCII.
+CREATE OR REPLACE FUNCTION concordat.timeout_lock()
+RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247156';
+
+CREATE OR REPLACE FUNCTION concordat.drain_lock()
+RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247140';
 
 -- The query of the commit guard: see begin_branch.
 CREATE OR REPLACE FUNCTION concordat.refuse_commit()
@@ -73,17 +84,11 @@ BEGIN
 END
 $$;
 
--- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
--- version is that of the schema for which the library was made.
-CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
-	caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+-- Fails unless this schema serves a library that was made for another version.
+CREATE OR REPLACE PROCEDURE concordat.check_library_version(version integer, schema_version integer)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	schema_version CONSTANT integer := 1;
 	oldest_library CONSTANT integer := 1;
-	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
-	drain_lock CONSTANT integer := 1668247140; -- "cond"
-	unused text; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
 	IF version > schema_version THEN
 		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database with ''concordat database setup'' of a newer release',
@@ -91,47 +96,67 @@ BEGIN
 	ELSIF version IS NULL OR version < oldest_library THEN
 		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library', version USING ERRCODE = 'YC002';
 	END IF;
-	IF timeout IS NULL OR timeout NOT BETWEEN 1 AND 60000 THEN
+END
+$$;
+
+-- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
+-- version is that of the schema for which the library was made. key is lock_key(run): a library passes it, to save the
+-- server the hash.
+CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
+	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	schema_version CONSTANT integer := 1;
+	unused integer; -- an assignment is much cheaper than PERFORM, which runs a query
+BEGIN
+	IF version IS DISTINCT FROM schema_version THEN
+		CALL concordat.check_library_version(version, schema_version);
+	END IF;
+	IF (timeout BETWEEN 1 AND 60000) IS NOT TRUE THEN
 		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
 	END IF;
 
 	-- Every branch shares this lock until it commits or rolls back. 'concordat database drain' requests it exclusively, and
 	-- so waits for the earlier branches, while PostgreSQL refuses it to the later ones.
-	IF NOT pg_try_advisory_xact_lock_shared(drain_lock, 0) THEN
+	IF NOT pg_try_advisory_xact_lock_shared(concordat.drain_lock(), 0) THEN
 		RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for some seconds. Run the transaction again'
 			USING ERRCODE = 'serialization_failure';
 	END IF;
 
 	-- A second branch of the same run would not see the writes of the first. The first still holds this lock, even when
 	-- it is prepared. Branches that were declared independent of each other share it.
-	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(concordat.lock_key(run)) ELSE pg_try_advisory_xact_lock(concordat.lock_key(run)) END) THEN
+	IF key IS NULL THEN
+		key := concordat.lock_key(run);
+	END IF;
+	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(key) ELSE pg_try_advisory_xact_lock(key) END) THEN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent',
 			coalesce(participant, concordat.participant_name()), run USING ERRCODE = 'YC001';
 	END IF;
 
-	unused := concat(
+	-- num_nulls only serves to make these calls one expression.
+	unused := num_nulls(
 		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
 		set_config('concordat.branch', concat(run, ' ', timeout, ' ', participant), true),
+		-- These decide whose tables a statement reaches: see has_expected_role_and_path.
+		set_config('concordat.expected_role', current_setting('role'), true),
+		set_config('concordat.expected_path', caller_path, true),
 		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
-		pg_try_advisory_xact_lock_shared(timeout_lock, timeout),
+		pg_try_advisory_xact_lock_shared(concordat.timeout_lock(), timeout),
 		-- These free the locks of a stuck application even while no agent runs.
-		concordat.shorten_timeout('lock_timeout', lock_timeout),
+		concordat.shorten_timeout('lock_timeout', greatest(lock_timeout, 1)),
 		concordat.shorten_timeout('statement_timeout', timeout),
 		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout));
 
 	-- A library assumes that the table concordat.setting is empty, and compares no settings. If that is wrong, the error
 	-- tells it so, and it calls remember_settings first from then on. So no library can miss a new row.
 	-- lists_settings is a constant, which the first migration creates and setup replaces.
-	IF current_setting('concordat.expected_settings', true) <> '' THEN -- remember_settings has run
-		IF current_setting('concordat.expected_settings')::jsonb ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
+	IF concordat.lists_settings() THEN
+		IF coalesce(current_setting('concordat.expected_settings', true), '') = '' THEN
+			RAISE 'concordat: this database has settings to compare, so CALL concordat.remember_settings() must precede begin_branch. A library does that by itself after this error, once for each pool'
+				USING ERRCODE = 'YC006';
+		ELSIF current_setting('concordat.expected_settings')::jsonb ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
 			CALL concordat.keep_settings(NULL, caller_path); -- these changes are not the application's
 		END IF;
-	ELSIF concordat.lists_settings() THEN
-		RAISE 'concordat: this database has settings to compare, so CALL concordat.remember_settings() must precede begin_branch. A library does that by itself after this error, once for each pool'
-			USING ERRCODE = 'YC006';
-	ELSE
-		-- What remember_settings would do with an empty table: see check_role_and_path and end_call.
-		unused := set_config('concordat.session_settings', set_config('concordat.expected_settings', concordat.role_and_path(caller_path)::text, true), true);
 	END IF;
 
 	-- The commit guard. COMMIT runs the query of a held cursor, and this one fails. So the application cannot commit the
@@ -253,12 +278,19 @@ BEGIN
 END
 $$;
 
--- Fails if role or search_path has another value than the library expects. The branch's later statements may then have
--- written to another tenant's tables. The routines for settings keep the expected values up to date.
+-- Whether role and search_path have the values that the library expects. If not, the branch's later statements may have
+-- written to another tenant's tables. It is also false if the application has ended the transaction.
+CREATE OR REPLACE FUNCTION concordat.has_expected_role_and_path(caller_path text)
+RETURNS boolean LANGUAGE sql AS $$
+	SELECT (pg_catalog.current_setting('role') OPERATOR(pg_catalog.=) pg_catalog.current_setting('concordat.expected_role', true)
+		AND caller_path OPERATOR(pg_catalog.=) pg_catalog.current_setting('concordat.expected_path', true)) IS TRUE
+$$;
+
+-- Explains which of the two has changed. Outside a branch, it leaves the error to check_branch.
 CREATE OR REPLACE PROCEDURE concordat.check_role_and_path(caller_path text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	expected CONSTANT jsonb := nullif(current_setting('concordat.expected_settings', true), '');
+	expected CONSTANT jsonb := concordat.expected_values();
 BEGIN
 	IF expected ->> 'role' <> current_setting('role') THEN
 		CALL concordat.refuse_undeclared_change('role');
@@ -282,8 +314,6 @@ CREATE OR REPLACE FUNCTION concordat.advisory_locks(exempt text DEFAULT '')
 RETURNS text[] SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	own_key CONSTANT text := concordat.lock_key(split_part(current_setting('concordat.branch', true), ' ', 1));
-	timeout_lock CONSTANT integer := 1668247156;
-	drain_lock CONSTANT integer := 1668247140;
 BEGIN
 	RETURN ARRAY(
 		SELECT mode || ':' || key
@@ -291,7 +321,7 @@ BEGIN
 			SELECT CASE objsubid WHEN 1 THEN (classid::bigint << 32 | objid::bigint)::text ELSE concat(classid::integer, ':', objid::integer) END
 		) AS k (key)
 		WHERE locktype = 'advisory' AND pid = pg_backend_pid()
-			AND key IS DISTINCT FROM own_key AND (classid::integer, objsubid) NOT IN ((timeout_lock, 2), (drain_lock, 2))
+			AND key IS DISTINCT FROM own_key AND (classid::integer, objsubid) NOT IN ((concordat.timeout_lock(), 2), (concordat.drain_lock(), 2))
 			AND mode || ':' || key <> ALL (string_to_array(exempt, ' '))
 	);
 END
@@ -420,19 +450,21 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
-	run CONSTANT text := split_part(state, ' ', 1);
-	timeout CONSTANT text := split_part(state, ' ', 2);
-	only_read CONSTANT boolean := pg_current_xact_id_if_assigned() IS NULL;
+	state CONSTANT text := current_setting('concordat.branch', true);
+	run text;
+	timeout text;
 	chosen concordat.owner;
 	elapsed integer;
 BEGIN
-	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
+	IF state <> '' AND pg_current_xact_id_if_assigned() IS NULL AND watched IS NOT TRUE THEN
 		IF NOT may_lock OR concordat.advisory_locks() = '{}' THEN
 			RETURN NULL;
 		END IF;
 	END IF;
+
 	chosen := concordat.check_branch();
+	run := split_part(state, ' ', 1);
+	timeout := split_part(state, ' ', 2);
 
 	-- The agent would not recognize a malformed name, and so would never finish the branch.
 	IF state !~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+ '
@@ -461,11 +493,12 @@ $$;
 
 -- How long to keep the marker of a watched branch. branch_outcome relies on it until watched_until. This server's clock
 -- may be ahead of the application's, so the marker is also kept for a minute after the timeout in its receipt.
+-- It is STABLE, because a volatile function would add a subquery to the plan of the marker's INSERT.
 CREATE OR REPLACE FUNCTION concordat.end_of_watch(receipt text, watched_until bigint)
-RETURNS timestamptz SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+RETURNS timestamptz STABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RETURN greatest(to_timestamp(watched_until / 1000.0),
-		clock_timestamp() + split_part(receipt, ':', 4)::integer * interval '1 ms' + interval '1 minute');
+		statement_timestamp() + split_part(receipt, ':', 4)::integer * interval '1 ms' + interval '1 minute');
 END
 $$;
 
@@ -480,24 +513,18 @@ DECLARE
 	guard refcursor := 'concordat_commit_guard';
 	unused text;
 BEGIN
-	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So the INSERT checks
-	-- again whatever can have changed since. check_role_and_path and check_branch run only to explain a refusal.
+	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. This routine therefore
+	-- checks again whatever can have changed since. check_role_and_path and check_branch run only to explain a refusal.
 	INSERT INTO concordat.marker (participant, branch, watched_until)
 	SELECT participant, split_part(receipt, '=', 2), CASE WHEN watched_until > 0 THEN concordat.end_of_watch(receipt, watched_until) END
 	FROM concordat.owner
 	WHERE participant = split_part(receipt, '=', 1)
 		-- The receipt has the present epoch (A1), and the cluster has admitted this server (F2).
 		AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance()
-		-- No removal or drain has closed this server.
-		AND NOT concordat.is_closed()
 		-- The agent can settle a branch of this role (A1).
-		AND pg_has_role(agent_role, coalesce(nullif(current_setting('role'), 'none')::name, session_user), concordat.set_role_privilege())
-		-- The application has not ended the transaction.
-		AND current_setting('concordat.branch', true) <> ''
-		-- Nothing has changed role or search_path unseen.
-		AND nullif(current_setting('concordat.expected_settings', true), '')::jsonb @> concordat.role_and_path(caller_path);
+		AND pg_has_role(agent_role, coalesce(nullif(current_setting('role'), 'none')::name, session_user), concordat.set_role_privilege());
 
-	IF NOT FOUND THEN
+	IF NOT FOUND OR concordat.is_closed() OR NOT concordat.has_expected_role_and_path(caller_path) THEN
 		CALL concordat.check_role_and_path(caller_path);
 		RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again',
 			concordat.name_branch(true) USING ERRCODE = 'serialization_failure'; -- name_branch calls check_branch
@@ -584,7 +611,9 @@ DECLARE
 	guard refcursor := 'concordat_commit_guard';
 	unused text;
 BEGIN
-	CALL concordat.check_role_and_path(caller_path);
+	IF NOT concordat.has_expected_role_and_path(caller_path) THEN
+		CALL concordat.check_role_and_path(caller_path);
+	END IF;
 	unused := (concordat.check_branch()).participant;
 
 	unused := concordat.require_synchronous_commit();
@@ -678,9 +707,12 @@ $$;
 -- it describes. Each has the form {"name": "value", ...}:
 --
 --   concordat.saved_settings     the values to return to when the application's current transaction ends
---   concordat.expected_settings  the values that the compared settings have between the application's transactions
+--   concordat.expected_settings  the values that the listed settings have between the application's transactions
 --   concordat.initial_settings   the values to return to when a call of a held branch ends
---   concordat.session_settings   the values that the compared settings had before the branch
+--   concordat.session_settings   the values that the compared settings had before the branch, once one of them has changed
+--
+-- Every branch has expected values for role and search_path. To save it the cost of JSON, they are the plain text of
+-- concordat.expected_role and concordat.expected_path.
 --
 -- There are two layers, because search_path is one of the settings. A routine that fixes its search path cannot read the
 -- caller's, and its own change of it ends when it returns. So those in PL/pgSQL only compute, and get the caller's path as
@@ -691,6 +723,36 @@ CREATE OR REPLACE FUNCTION concordat.stored_settings(store text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RETURN coalesce(nullif(current_setting(store, true), ''), '{}');
+END
+$$;
+
+-- Returns the expected values of all compared settings, or {} outside a branch.
+CREATE OR REPLACE FUNCTION concordat.expected_values()
+RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN CASE WHEN current_setting('concordat.expected_role', true) <> ''
+		THEN coalesce(nullif(current_setting('concordat.expected_settings', true), ''), '{}')::jsonb
+			|| jsonb_build_object('role', current_setting('concordat.expected_role', true), 'search_path', current_setting('concordat.expected_path', true))
+		ELSE '{}'
+	END;
+END
+$$;
+
+-- Replaces the result of expected_values.
+CREATE OR REPLACE PROCEDURE concordat.expect_values(expected jsonb)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM set_config('concordat.expected_role', expected ->> 'role', true),
+		set_config('concordat.expected_path', expected ->> 'search_path', true),
+		set_config('concordat.expected_settings', (expected - 'role' - 'search_path')::text, true);
+END
+$$;
+
+-- Returns the values that the compared settings had before the branch.
+CREATE OR REPLACE FUNCTION concordat.session_values()
+RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN coalesce(nullif(current_setting('concordat.session_settings', true), '')::jsonb, concordat.expected_values());
 END
 $$;
 
@@ -705,12 +767,11 @@ EXCEPTION WHEN insufficient_privilege THEN
 END
 $$;
 
--- Notes the values of the compared settings. It precedes begin_branch in a database whose table concordat.setting has a row.
-CREATE OR REPLACE PROCEDURE concordat.remember_settings(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+-- Notes the values of the listed settings. It precedes begin_branch in a database whose table concordat.setting has a row.
+CREATE OR REPLACE PROCEDURE concordat.remember_settings()
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	listed jsonb;
-	compared text;
 	unused text;
 BEGIN
 	BEGIN
@@ -719,8 +780,7 @@ BEGIN
 		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO listed FROM concordat.setting WHERE concordat.may_read(name);
 	END;
 
-	compared := listed || concordat.role_and_path(caller_path);
-	unused := concat(set_config('concordat.expected_settings', compared, true), set_config('concordat.session_settings', compared, true));
+	unused := set_config('concordat.expected_settings', listed::text, true);
 END
 $$;
 
@@ -730,7 +790,7 @@ CREATE OR REPLACE PROCEDURE concordat.keep_settings(names text, caller_path text
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	saved jsonb := concordat.stored_settings('concordat.saved_settings');
-	expected jsonb := concordat.stored_settings('concordat.expected_settings');
+	expected jsonb := concordat.expected_values();
 	setting text;
 BEGIN
 	FOREACH setting IN ARRAY coalesce(string_to_array(names, ' '), ARRAY(SELECT jsonb_object_keys(expected))) LOOP
@@ -740,7 +800,8 @@ BEGIN
 		END IF;
 	END LOOP;
 
-	PERFORM set_config('concordat.saved_settings', saved::text, true), set_config('concordat.expected_settings', expected::text, true);
+	PERFORM set_config('concordat.saved_settings', saved::text, true), set_config('concordat.session_settings', concordat.session_values()::text, true);
+	CALL concordat.expect_values(expected);
 END
 $$;
 
@@ -753,9 +814,9 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.classify_changes(situation text, caller_path text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	-- This runs after every transaction of the application, so it does without the calls of stored_settings.
+	-- This runs after every transaction of the application, so it does without the call of stored_settings.
 	saved jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
-	expected CONSTANT jsonb := nullif(current_setting('concordat.expected_settings', true), '');
+	expected CONSTANT jsonb := concordat.expected_values();
 	changed text;
 	old_value text;
 	declared text;
@@ -800,7 +861,7 @@ EXCEPTION WHEN insufficient_privilege THEN
 		RAISE;
 	END IF;
 
-	PERFORM set_config('concordat.expected_settings', readable::text, true);
+	CALL concordat.expect_values(readable);
 	RETURN concordat.classify_changes(situation, caller_path);
 END
 $$;
@@ -870,7 +931,7 @@ RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	initial CONSTANT jsonb := concordat.stored_settings('concordat.initial_settings');
 BEGIN
-	RETURN (SELECT jsonb_object_agg(key, value) FROM jsonb_each(concordat.stored_settings('concordat.session_settings')) WHERE initial ? key);
+	RETURN (SELECT jsonb_object_agg(key, value) FROM jsonb_each(concordat.session_values()) WHERE initial ? key);
 END
 $$;
 

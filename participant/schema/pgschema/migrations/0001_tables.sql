@@ -38,6 +38,10 @@ CREATE TABLE concordat.owner (
 	agent_role  name NOT NULL DEFAULT current_user
 );
 
+-- Without statistics, the planner assumes ten pages, and every branch would go through the index to find the only row.
+-- The table changes too rarely for autovacuum to collect them.
+ANALYZE concordat.owner;
+
 -- One row per transaction id. A branch locks it, and its write proves the commit.
 CREATE TABLE concordat.entry (
 	participant text COLLATE "C" NOT NULL,

@@ -98,14 +98,14 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 // schemaVersion is the version of the database's routines that this library needs.
 const schemaVersion = 1
 
-// beginArguments returns the arguments of the routine begin_branch.
+// beginArguments returns the arguments that the routine begin_branch has in every database.
 func (b *Branch) beginArguments() string {
 	participant := "NULL"
 	if b.Pool.Participant != "" {
 		participant = "'" + b.Pool.Participant + "'"
 	}
 	timeout, lockTimeout := wire.Millis(b.scope.Remaining()), wire.Millis(b.scope.LockTimeout)
-	return fmt.Sprintf("('%s', %s, %s, %t, %s, %d)", b.scope.Run, timeout, lockTimeout, b.independent, participant, schemaVersion)
+	return fmt.Sprintf("'%s', %s, %s, %t, %s, %d", b.scope.Run, timeout, lockTimeout, b.independent, participant, schemaVersion)
 }
 
 func (b *Branch) setReceipt(text string) error {

@@ -2,6 +2,8 @@ package branch
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -77,8 +79,14 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	if b.TracksSettings {
 		statements = append(statements, "CALL concordat.remember_settings()")
 	}
-	statements = append(statements, "CALL concordat.begin_branch"+b.beginArguments())
+	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d)", b.beginArguments(), lockKey(b.scope.Run)))
 	return b.Exec(ctx, append(statements, then...)...)
+}
+
+// lockKey returns the key of a run's advisory lock, as the routine lock_key would.
+func lockKey(run string) int64 {
+	hash := sha256.Sum256([]byte(run))
+	return int64(binary.BigEndian.Uint64(hash[:]))
 }
 
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {

@@ -1,4 +1,4 @@
-import { randomBytes } from "node:crypto";
+import { createHash, randomBytes } from "node:crypto";
 import { millis } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol, SavepointRoutines, SharedSavepoints } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
@@ -41,6 +41,11 @@ export const POSTGRES: Dialect = {
   protocol: (branch) => new PostgresProtocol(branch),
 };
 
+/** Returns the key of a run's advisory lock, as the routine lock_key would. */
+function lockKey(run: string): string {
+  return createHash("sha256").update(run).digest().readBigInt64BE().toString();
+}
+
 /** A branch as a prepared transaction of PostgreSQL. */
 class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints {
   readonly savepoints = this;
@@ -69,7 +74,7 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
 
     branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
     if (this.#tracksSettings) branch.defer(REMEMBER_SETTINGS);
-    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments})`);
+    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments}, ${lockKey(branch.scope.run)})`);
     if (branch.held) branch.setCallSavepoint();
   }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -215,6 +216,11 @@ class PostgresBranch(Branch):
             self._abort()
             self._send_begin(isolation, then)
 
+    def _lock_key(self) -> int:
+        """Return the key of the run's advisory lock, as the routine lock_key would."""
+        digest = hashlib.sha256(f"{self.state.id}:{self.state.run}".encode()).digest()
+        return int.from_bytes(digest[:8], "big", signed=True)
+
     def _send_begin(self, isolation: Isolation | None, then: list[str]) -> None:
         begin = "BEGIN"
         if level := isolation or parse_level(self.lease.setting("isolation_level")):
@@ -224,7 +230,7 @@ class PostgresBranch(Branch):
 
         self.tracks_settings = self.database.lists_settings.is_set()
         remember = ["CALL concordat.remember_settings()"] if self.tracks_settings else []
-        statements = begin, *remember, f"CALL concordat.begin_branch({self._begin_arguments()})"
+        statements = begin, *remember, f"CALL concordat.begin_branch({self._begin_arguments()}, {self._lock_key()})"
 
         self.is_open = True
         self._batch(*statements, *then)
