@@ -16,9 +16,7 @@ import (
 )
 
 const (
-	// agentsName begins the names of the experiments of agents. Their workers have a network namespace of their own.
-	agentsName = "agents-"
-	// These end the names of their systems.
+	// These end the names of the systems of agents.
 	separateAgents, agentsInNodes = ", separate agents", ", agents in the nodes"
 
 	// transferRate is the number of transfers a second while a leader is lost. It is far below what the databases can do.
@@ -29,7 +27,7 @@ const (
 
 // agents compares agents inside the nodes with one separate agent for each database: first the throughput, then the
 // pause after the leader is killed, and after it is cut off.
-func agents(ctx context.Context, b *bench, start func() *server) {
+func agents(ctx context.Context, b *bench) {
 	check(errors.Join(skip.NeedsProgram("ip", "iproute2"), skip.NeedsProgram("iptables", "iptables")))
 	must(output(ctx, "/", "sh", "-ec", `
 		test "$(ip -o link show up)" = "" # the namespace is new
@@ -38,7 +36,7 @@ func agents(ctx context.Context, b *bench, start func() *server) {
 	var rows []row
 	var losses []func()
 	for i, shape := range []string{separateAgents, agentsInNodes} {
-		db, bed := start(), b.newTestbed(fmt.Sprint("agents-", i))
+		db, bed := b.postgres(), b.newTestbed(fmt.Sprint("agents-", i))
 		bed.agentsInNodes = shape == agentsInNodes
 		c, dsns := bed.startLedgers(ctx, db)
 		c.assignGroups(ctx)

@@ -16,28 +16,43 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// pythonCost measures the application in the folder python. Its library is that of the tree that is measured.
-// The frameworks are those that this tree pins, also for a base.
-func pythonCost(ctx context.Context, b *bench) {
-	check(skip.NeedsProgram("python3", "python3-venv"))
-	root := repository(ctx)
-	must(output(ctx, root, "make", "-C", "sdk/python", ".venv/installed"))
+const withPython = "python-concordat"
 
-	b.measureScript(ctx, "python-concordat", "env", "PYTHONPATH="+filepath.Join(b.Source, "sdk/python/src"),
-		filepath.Join(root, "sdk/python/.venv/bin/python"), filepath.Join(root, "test/bench/python/transfer.py"))
+// pythonCost measures the application in the folder python.
+func pythonCost(ctx context.Context, b *bench) {
+	b.measureScript(ctx, withPython, b.pythonCommand(ctx)...)
+}
+
+// buildPython installs the frameworks that this tree pins. A base uses them too.
+func buildPython(ctx context.Context, _ string) {
+	check(skip.NeedsProgram("python3", "python3-venv"))
+	must(output(ctx, repository(ctx), "make", "-C", "sdk/python", ".venv/installed"))
+}
+
+// pythonCommand runs the application with the library of the tree that is measured.
+func (b *bench) pythonCommand(ctx context.Context) []string {
+	root := repository(ctx)
+	return []string{
+		"env", "PYTHONPATH=" + filepath.Join(b.Source, "sdk/python/src"),
+		filepath.Join(root, "sdk/python/.venv/bin/python"), filepath.Join(root, "test/bench/python/transfer.py"),
+	}
 }
 
 // typeScriptCost is pythonCost for the folder typescript.
 func typeScriptCost(ctx context.Context, b *bench) {
+	script := filepath.Join(repository(ctx), "test/bench/typescript/transfer.mjs")
+	b.measureScript(ctx, "typescript-concordat", "node", script, filepath.Join(b.Source, "sdk/typescript"))
+}
+
+// buildTypeScript compiles the library of a tree, with the packages that this tree pins.
+func buildTypeScript(ctx context.Context, source string) {
 	check(skip.NeedsProgram("node", "nodejs"))
-	root, library := repository(ctx), filepath.Join(b.Source, "sdk/typescript")
+	root, library := repository(ctx), filepath.Join(source, "sdk/typescript")
 	must(output(ctx, root, "make", "-C", "sdk/typescript"))
-	if b.Source != root {
+	if source != root {
 		must(output(ctx, library, "ln", "-sfn", filepath.Join(root, "sdk/typescript/node_modules"), "node_modules"))
 		must(output(ctx, library, "npm", "run", "build"))
 	}
-
-	b.measureScript(ctx, "typescript-concordat", "node", filepath.Join(root, "test/bench/typescript/transfer.mjs"), library)
 }
 
 // measureScript measures the transfers of an application that takes the DSNs of its two databases as its last arguments.
@@ -61,10 +76,20 @@ func (c *cluster) environment() []string {
 	return []string{"CONCORDAT_HTTP_NODES=" + strings.Join(urls, ","), "CONCORDAT_CREDENTIALS=" + local.CredentialsIn(c.bed.dir).File(auth.Admin)}
 }
 
-// application is a process that transfers between two databases, in another language than Go.
+// applicationHost is where applications get their requests. Unlike 127.0.0.1, delayLoopback does not slow it down.
+const applicationHost = "127.0.0.2"
+
+// transferRequest asks for one UPDATE of an account in each of the first databases: a withdrawal and a deposit in turn.
+type transferRequest struct {
+	account   uint64
+	databases int // TypeScript always uses two
+	reads     int // before each UPDATE; only in Spring
+}
+
+// application is a process that transfers between databases, in another language than Go.
 //
-// It opens BENCH_CLIENTS connections to BENCH_PORT, which cost less than HTTP. A request is a line with an account, and
-// optionally the number of reads before each write. The answer is the line "committed", or an error.
+// It opens BENCH_CLIENTS connections to BENCH_PORT of applicationHost, which cost less than HTTP. A request is a line with
+// the three numbers of a transferRequest. The answer is the line "committed", or an error.
 type application struct {
 	*system
 	process          *local.Process
@@ -75,7 +100,7 @@ type application struct {
 
 // startApplication starts an application for a number of callers, and makes s call it.
 func (bed *testbed) startApplication(ctx context.Context, s *system, ledgers [2]*sql.DB, callers int, command, env []string) *application {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	listener := must(net.Listen("tcp", applicationHost+":0"))
 	defer listener.Close()
 	env = append(env, fmt.Sprint("BENCH_CLIENTS=", callers), fmt.Sprint("BENCH_PORT=", listener.Addr().(*net.TCPAddr).Port))
 
@@ -95,7 +120,7 @@ func (bed *testbed) startApplication(ctx context.Context, s *system, ledgers [2]
 	}
 
 	s.do = func(ctx context.Context, caller int, number uint64) error {
-		return a.transfer(ctx, caller, fmt.Sprint(number%accounts))
+		return a.transfer(ctx, caller, transferRequest{account: number % accounts, databases: 2})
 	}
 	return a
 }
@@ -105,14 +130,14 @@ func (a *application) withReads() *system {
 	reading := *a.system
 	reading.name += withReads
 	reading.do = func(ctx context.Context, caller int, number uint64) error {
-		return a.transfer(ctx, caller, fmt.Sprint(number%accounts, readsOfRequest))
+		return a.transfer(ctx, caller, transferRequest{account: number % accounts, databases: 2, reads: readsOfRequest})
 	}
 	return &reading
 }
 
-func (a *application) transfer(ctx context.Context, caller int, request string) error {
+func (a *application) transfer(ctx context.Context, caller int, t transferRequest) error {
 	a.tried.Add(1)
-	answer, err := a.ask(ctx, caller, request)
+	answer, err := a.ask(ctx, caller, fmt.Sprint(t.account, t.databases, t.reads))
 	if err != nil {
 		return err
 	} else if answer != "committed" {

@@ -118,9 +118,8 @@ func (r *results) branchTable() (table string) {
 			continue
 		}
 		ratios := r.values(f.System, withoutCluster, timesReference)
-		low, high := confidence(ratios)
 		cpu := median(r.values(f.System, withoutCluster, branchCPU))
-		table += fmt.Sprintf("| %s | %s | %.2f (%.2f–%.2f) |\n", f.System, number(cpu), median(ratios), low, high)
+		table += fmt.Sprintf("| %s | %s | %s |\n", f.System, number(cpu), withConfidence(ratios))
 	}
 	if table == "" {
 		return ""

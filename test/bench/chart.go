@@ -2,41 +2,101 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"strings"
 )
 
-// chart draws the throughput of Concordat beside that of its alternatives, as groups of bars in SVG.
-func (r *results) chart() string {
-	bars := []struct{ label, system string }{
-		{"Go, PostgreSQL: Concordat", "postgres" + ownDatabases}, {"by hand, no recovery", "postgres" + inSteps},
-		{"Go, MariaDB: Concordat", "mariadb" + ownDatabases}, {"by hand, no recovery", "mariadb" + inSteps},
-		{"Spring, PostgreSQL: Concordat", withConcordat}, {"Narayana, JDBC store", withJDBCStore}, {"Narayana, file store", withFileStore},
-	}
-	const left, longest, rowHeight, gap = 250, 400, 26, 16
+// chart is a bar chart of the medians of one figure.
+type chart struct {
+	file, experiments string
+	title, subtitle   string
+	figure            string
+	groups            []barGroup
+}
+
+type barGroup struct {
+	title, condition string
+	suffix           string // of the names of its systems
+	bars             []bar
+}
+
+type bar struct{ label, system string }
+
+var (
+	springBars   = []bar{{"Concordat", withConcordat}, {"Narayana, file store", withFileStore}, {"Narayana, JDBC store", withJDBCStore}}
+	networkBars  = append(springBars, bar{"JDBC, asyncPrepare", withAsyncPrepare})
+	databaseBars = []bar{{"PostgreSQL", "postgres"}, {"MariaDB", "mariadb"}, {"MySQL", "mysql"}}
+)
+
+var charts = []chart{
+	{
+		file: "images/performance-latency.svg", experiments: "network", figure: p50,
+		title: "Latency over a 1 ms network", subtitle: "Milliseconds, one client. Lower is better.",
+		groups: []barGroup{{"Two databases", twoDatabases, "", networkBars}, {"Four databases", fourDatabases, "", networkBars}},
+	},
+	{
+		file: "images/performance-throughput.svg", experiments: "spring", figure: perSecond,
+		title: "CPU-bound throughput, no network", subtitle: "Commits per second, 16 clients. Higher is better.",
+		groups: []barGroup{
+			{"Two databases", clients(usualCallers), "", springBars},
+			{"With ten reads in each", clients(usualCallers), withReads, springBars},
+		},
+	},
+	{
+		file: "images/performance-branch.svg", experiments: "branch", figure: timesReference,
+		title: "Database CPU per branch", subtitle: "As a multiple of the alternative. Lower is better.",
+		groups: []barGroup{
+			{"One UPDATE, against hand-written 2PC", withoutCluster, plainBranch, databaseBars},
+			{"One SELECT, against a local transaction", withoutCluster, readOnlyBranch, databaseBars},
+		},
+	},
+}
+
+// chartFrame is narrow enough for a phone, or for two charts side by side. It has a background of its own, because the
+// theme of a site may differ from the color scheme that its images see.
+const chartFrame = `<svg xmlns="http://www.w3.org/2000/svg" width="336" height="304" viewBox="0 0 336 304" font-family="Helvetica, Arial, sans-serif" font-size="12">
+<style>
+text { fill: #1f2328 } .card { fill: #ffffff; stroke: #8c959f } .concordat { fill: #3b82f6 } .other { fill: #8c959f }
+@media (prefers-color-scheme: dark) { text { fill: #e6edf3 } .card { fill: #161b22 } }
+</style>
+<rect class="card" x="0.5" y="0.5" width="335" height="303" rx="6"/>
+<text x="12" y="26" font-size="15" font-weight="bold">%s</text>
+<text x="12" y="44">%s</text>
+%s</svg>
+`
+
+// draw returns the chart as SVG. All its bars have one scale, which starts at zero.
+func (c chart) draw(r *results) string {
+	const top, groupHeight, rowHeight, left, longestBar = 74, 118, 22, 150, 142
+	value := func(g barGroup, b bar) float64 { return median(r.values(b.system+g.suffix, g.condition, c.figure)) }
 
 	highest := 0.0
-	for _, bar := range bars {
-		if rate := median(r.at(bar.system, usualCallers, perSecond)); rate > highest {
-			highest = rate
+	for _, g := range c.groups {
+		for _, b := range g.bars {
+			if v := value(g, b); v > highest {
+				highest = v
+			}
 		}
 	}
 
 	var svg strings.Builder
-	svg.WriteString(`<svg xmlns="http://www.w3.org/2000/svg" width="720" height="276" font-family="sans-serif" font-size="14">
-<rect width="100%" height="100%" fill="white"/>
-<text x="360" y="26" text-anchor="middle" font-weight="bold">Transfers a second between two databases, with 16 clients</text>
-`)
-	top := 6
-	for _, bar := range bars {
-		color := "#9ca3af"
-		if top += rowHeight; strings.HasSuffix(bar.label, "Concordat") { // it begins a group
-			top, color = top+gap, "#2563eb"
+	for i, g := range c.groups {
+		y := top + i*groupHeight
+		fmt.Fprintf(&svg, `<text x="12" y="%d" font-weight="bold">%s</text>`+"\n", y, g.title)
+		for _, b := range g.bars {
+			class, length, text := "concordat", 0, "not measured"
+			if strings.Contains(b.system, "narayana") {
+				class = "other"
+			}
+			if v := value(g, b); !math.IsNaN(v) {
+				length, text = int(longestBar*v/highest), number(v)
+			}
+
+			y += rowHeight
+			fmt.Fprintf(&svg, `<text x="12" y="%d">%s</text>`, y, b.label)
+			fmt.Fprintf(&svg, `<rect class="%s" x="%d" y="%d" width="%d" height="16"/>`, class, left, y-12, length)
+			fmt.Fprintf(&svg, `<text x="%d" y="%d">%s</text>`+"\n", left+length+5, y, text)
 		}
-		rates := r.at(bar.system, usualCallers, perSecond)
-		length := int(longest * median(rates) / highest)
-		fmt.Fprintf(&svg, `<text x="%d" y="%d" text-anchor="end">%s</text>`, left-8, top+16, bar.label)
-		fmt.Fprintf(&svg, `<rect x="%d" y="%d" width="%d" height="22" fill="%s"/>`, left, top, length, color)
-		fmt.Fprintf(&svg, `<text x="%d" y="%d">%s</text>`+"\n", left+length+6, top+16, number(median(rates)))
 	}
-	return svg.String() + "</svg>\n"
+	return fmt.Sprintf(chartFrame, c.title, c.subtitle, svg.String())
 }

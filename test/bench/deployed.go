@@ -2,29 +2,25 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net"
 	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// deployedName is the experiment whose worker has a network namespace of its own.
-const deployedName = "deployed"
-
 // deployed measures one client while a round trip between any two processes takes 1 ms. Then it counts the round
 // trips and the syncs that a commit waits for: it makes each of them longer, and divides the rise of the latency by theirs.
 func deployed(ctx context.Context, b *bench) {
-	check(errors.Join(skip.NeedsProgram("ip", "iproute2"), skip.NeedsProgram("strace", "strace")))
+	check(skip.NeedsProgram("strace", "strace"))
 	delay, db := delayLoopback(ctx), b.postgres()
 	c, dsns := b.newTestbed("deployed").startLedgers(ctx, db)
 	pools, own, services := c.interactive(db, dsns, c.keepLibrary())
 	systems := []*system{
-		c.overHTTP("concordat-http", pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes)),
 		db.byHand(ctx, dsns, 1), c.overHTTP("postgres-submitted", pids(), db.transfer), db.byHandInSteps(pools), own, services,
 	}
 	roundTrip := b.startEcho()
@@ -32,10 +28,7 @@ func deployed(ctx context.Context, b *bench) {
 		b.warmUp(ctx, s, 1, b.Duration)
 	}
 	for range b.Rounds {
-		for range 3 { // the kernel and the processes need a part of the millisecond
-			delay.Store(max(0, delay.Load()+int64(time.Millisecond-roundTrip(20))/2))
-		}
-		b.addTime("echo", apart, roundTripTime, roundTrip(50))
+		b.calibrate(delay, roundTrip)
 		for _, s := range systems {
 			b.measure(ctx, s, apart, 1, b.Duration)
 		}
@@ -61,6 +54,14 @@ func deployed(ctx context.Context, b *bench) {
 		return d
 	})
 	transferred(ctx, pools)
+}
+
+// calibrate adjusts the delay of each packet so that a round trip takes 1 ms, and records how long one then takes.
+func (b *bench) calibrate(delay *atomic.Int64, roundTrip func(n int) time.Duration) {
+	for range 3 { // the kernel and the processes need a part of the millisecond
+		delay.Store(max(0, delay.Load()+int64(time.Millisecond-roundTrip(15))/2))
+	}
+	b.add("echo", apart, roundTripTime, milliseconds(roundTrip(25)))
 }
 
 // count measures commits, each at rest, while something takes one step and while it takes two. slowed calls measure

@@ -3,10 +3,8 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -31,10 +29,23 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// needOtherLanguages are the experiments that need Java, Python or Node, which take minutes to build for.
-var needOtherLanguages = []string{"spring", "killed-application", "python", "typescript"}
+func readPage(page string) string {
+	return string(must(os.ReadFile(filepath.Join("../../docs", page))))
+}
 
-// TestQuickRun briefly runs every other experiment. Each of their figures on the page must be measured.
+// emptyDocs returns a documentation directory with empty pages.
+func emptyDocs(t *testing.T) string {
+	t.Helper()
+	docs := t.TempDir()
+	check(errors.Join(os.Mkdir(filepath.Join(docs, "images"), 0o700), os.Mkdir(filepath.Join(docs, "reference"), 0o700)))
+	for _, page := range pages {
+		check(os.WriteFile(filepath.Join(docs, page), nil, 0o600))
+	}
+	return docs
+}
+
+// TestQuickRun briefly runs every experiment but those for Java, Python or Node, which take minutes to build for.
+// Each of their figures on the pages must be measured.
 // The base, for which this tree stands in, runs four experiments.
 func TestQuickRun(t *testing.T) {
 	dir := must(os.MkdirTemp("", "concordat-quick-run-"))
@@ -49,8 +60,8 @@ func TestQuickRun(t *testing.T) {
 	var all results
 	var mu sync.Mutex
 	t.Run("experiment", func(t *testing.T) {
-		for _, e := range slices.Concat(experimentsNamed("cost"), experimentsNamed("cluster"), experimentsNamed("retention"), experimentsNamed("serializable")) {
-			if slices.Contains(needOtherLanguages, e.name) {
+		for _, e := range experimentsNamed(usualParts + ",retention") {
+			if len(e.builds) > 0 {
 				continue
 			}
 			t.Run(e.name, func(t *testing.T) {
@@ -61,7 +72,7 @@ func TestQuickRun(t *testing.T) {
 
 				figures := filepath.Join(dir, e.name+".json")
 				args := []string{
-					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", filepath.Join(dir, e.name+".md"),
+					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", emptyDocs(t),
 					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-in-doubt", "200", "-outcomes", "500", "-databases", "2",
 				}
 				if slices.Contains([]string{"submit", "idle", "backlog", "branch-postgres"}, e.name) {
@@ -78,21 +89,17 @@ func TestQuickRun(t *testing.T) {
 		}
 	})
 
-	otherLanguage := regexp.MustCompile(`(?i)spring|narayana|python|typescript`)
-	page, group := all.comparison(), ""
-	for _, p := range parts {
-		page += all.render(p)
+	text := all.comparison()
+	for _, page := range pages {
+		text += all.renew(readPage(page))
 	}
-	for line := range strings.Lines(page) {
-		if !strings.HasPrefix(line, "| |") { // only the first row of a group names it
-			group = line
-		}
-		if (strings.Contains(line, "NaN") || strings.Contains(line, "Inf ")) && !otherLanguage.MatchString(group) {
+	for line := range strings.Lines(text) {
+		if strings.Contains(line, "NaN") || strings.Contains(line, "Inf ") {
 			t.Errorf("something was not measured: %s", line)
 		}
 	}
 	for _, q := range all.quotients() {
-		if len(q.values) == 0 && !otherLanguage.MatchString(q.what) {
+		if len(q.values) == 0 && !strings.HasPrefix(q.what, withConcordat) {
 			t.Errorf("not measured: %s", q.what)
 		}
 	}
@@ -115,36 +122,6 @@ func TestShortIdleRounds(t *testing.T) {
 	}
 }
 
-// TestBaselineIsReplicatedAndSynced: every transaction has three commands on all nodes, and
-// they are there after all nodes were killed.
-func TestBaselineIsReplicatedAndSynced(t *testing.T) {
-	b, ctx := &bench{settings: settings{Dir: t.TempDir()}}, t.Context()
-	err := b.experiment(func() {
-		f := b.newTestbed("baseline").startBaseline(ctx)
-		const transactions = 100
-		repeat(ctx, transactions, 16, func(caller, number int) error { return f.clients[f.leader].Call(ctx, "Submit", caller, uint64(number)) })
-		replicated := func() {
-			for _, c := range f.clients {
-				until(ctx, "a node has applied every command", func(ctx context.Context) (bool, error) {
-					state, err := c.State(ctx)
-					return state.Commands == 3*transactions, err
-				})
-			}
-		}
-		replicated()
-		for _, p := range f.nodes {
-			check(p.Kill())
-		}
-		for _, p := range f.nodes {
-			check(p.Start())
-		}
-		replicated()
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func (r *results) addRounds(tree, system, condition, name string, values ...float64) {
 	for _, v := range values {
 		r.Figures = append(r.Figures, figure{"submit", tree, system, condition, name, v})
@@ -154,9 +131,9 @@ func (r *results) addRounds(tree, system, condition, name string, values ...floa
 // Ratios are made within a round: a machine that is slow for a round slows both systems.
 func TestRatiosCompareFiguresOfOneRound(t *testing.T) {
 	var r results
-	r.addRounds(here, "baseline", clients(64), perSecond, 50, 200, 10)
-	r.addRounds(here, "concordat", clients(64), perSecond, 100, 300, 20)
-	if want := "| concordat / baseline, 64 clients | 2 (1.50–2) |"; !strings.Contains(r.quotientTable(), want) {
+	r.addRounds(here, withoutTLS, clients(64), perSecond, 50, 200, 10)
+	r.addRounds(here, withTLS, clients(64), perSecond, 100, 300, 20)
+	if want := "| with TLS / without TLS, 64 clients | 2 (1.50–2) |"; !strings.Contains(r.quotientTable(), want) {
 		t.Errorf("the table lacks %q:\n%s", want, r.quotientTable())
 	}
 }
@@ -196,28 +173,48 @@ func measured(origin string, experiments ...experiment) (all results) {
 	return all
 }
 
-// A run renews a part of the page only if it has figures for all of it, and leaves the other parts alone.
+// A run renews a block only if it has figures for all of it, and leaves the rest of the page alone.
 func TestPageKeepsWhatWasNotMeasured(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "performance.md")
-	texts := make([]string, len(parts))
-	for run, i := range []int{1, 3, 2, 0, 1, 0, 2, 3} {
-		p := parts[i]
-		whole, incomplete := measured(fmt.Sprint("in run ", run), p.experiments...), measured("in part", p.experiments[1:]...)
-		check(errors.Join(whole.writePage(path), incomplete.writePage(path)))
+	const page = `before
+<!-- generated: origin from tls,scale -->incomplete<!--end-->
+<!-- generated: origin from tls -->outdated<!--end-->
+between
+<!-- generated: origin from idle -->not measured<!--end-->
+`
+	r := measured("today", experimentsNamed("tls")...)
+	if got, want := r.renew(page), strings.Replace(page, "outdated", "\n\n*Measured today.*\n\n", 1); got != want {
+		t.Errorf("the page is:\n%s", got)
+	}
+}
 
-		texts[i] = whole.render(p)
-		if got := string(must(os.ReadFile(path))); got != strings.Join(texts, "") {
-			t.Fatalf("after run %d, the page is:\n%s", run, got)
+// Otherwise a mistake in a block's first line would show only after an hour of measuring.
+func TestPagesNameTemplatesAndExperimentsThatExist(t *testing.T) {
+	var shown []string
+	for _, page := range pages {
+		for _, match := range generatedBlock.FindAllStringSubmatch(readPage(page), -1) {
+			if err := try(func() { new(results).render(match[2]) }); err != nil {
+				t.Error(err)
+			}
+			shown = append(shown, match[3])
+		}
+	}
+
+	o, err := parse([]string{"-only", strings.Join(shown, ",")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, e := range experimentsNamed(usualParts) {
+		if !slices.ContainsFunc(o.only, func(other experiment) bool { return other.name == e.name }) {
+			t.Errorf("no page shows the experiment %s", e.name)
 		}
 	}
 }
 
 func TestPageNamesTheRunOfARepeatedExperiment(t *testing.T) {
-	cluster := parts[1]
-	r := measured("at commit a", cluster.experiments...)
+	r := measured("at commit a", experimentsNamed("failover,backlog")...)
 	r.replace("failover", measured("at commit b", experimentsNamed("failover")...))
 
-	if page := r.render(cluster); !strings.Contains(page, "at commit a (") || !strings.Contains(page, "at commit b (failover)") {
-		t.Errorf("the page does not tell the runs apart:\n%s", page)
+	if block := r.render("failover"); !strings.Contains(block, "at commit a (backlog)") || !strings.Contains(block, "at commit b (failover)") {
+		t.Errorf("the block does not tell the runs apart:\n%s", block)
 	}
 }

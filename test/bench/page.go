@@ -2,10 +2,11 @@ package main
 
 import (
 	_ "embed"
-	"errors"
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"text/template"
@@ -36,10 +37,12 @@ func (r *results) rates(system, reference string, callers int) []float64 {
 // quotients are the comparisons that the page shows.
 func (r *results) quotients() []quotient {
 	list := []quotient{
-		{"concordat / baseline, 64 clients", r.rates("concordat", "baseline", 64)},
-		{"concordat / baseline, 256 clients", r.rates("concordat", "baseline", 256)},
 		{"submitted to a follower / to the leader, 64 clients", r.rates("concordat-follower", "concordat", 64)},
 		{"with TLS / without TLS, 64 clients", r.rates(withTLS, withoutTLS, 64)},
+	}
+
+	for _, system := range []string{"postgres" + ownDatabases, "postgres-submitted"} {
+		list = append(list, quotient{system + agentsInNodes + " / separate agents, 64 clients", r.rates(system+agentsInNodes, system+separateAgents, 64)})
 	}
 
 	for _, narayana := range []string{withFileStore, withJDBCStore} {
@@ -55,10 +58,6 @@ func (r *results) quotients() []quotient {
 			quotient{"one phase / two phases on " + db + ", 16 clients", r.rates(db+onePhase, db+twoPhases, usualCallers)},
 			quotient{"interactive on " + db + " / by hand, 64 clients", r.rates(db+ownDatabases, db+inSteps, 64)},
 			quotient{"submitted on " + db + " / by hand, 64 clients", r.rates(db+"-submitted", db+"-by-hand", 64)})
-
-		for _, system := range []string{db + ownDatabases, db + "-submitted"} {
-			list = append(list, quotient{system + agentsInNodes + " / separate agents, 64 clients", r.rates(system+agentsInNodes, system+separateAgents, 64)})
-		}
 
 		for _, load := range []string{"hot", "shared"} {
 			toByHand := func(name string) []float64 {
@@ -94,13 +93,9 @@ func (r *results) quotientTable() (table string) {
 	return "| comparison | ratio |\n|---|---:|\n" + table
 }
 
-func (r *results) loops() string {
-	return r.table(perSecond, p50, p99, nodeCPU, otherCPU, diskWritten, memory)
-}
-
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.loops(), r.branchTable(), r.serializableTable(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU),
+	tables := []string{r.table(perSecond, p50, p99, nodeCPU, otherCPU, diskWritten, memory), r.networkTable(), r.branchTable(), r.serializableTable(), r.table(failedTransactions, commitRate, p99), r.table(requestsEach), r.table(idleCPU),
 		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls), r.table(untilSettled), r.table(untilDrained),
 		r.table(commitsHeld, longestCall, failedCalls), r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
@@ -109,15 +104,16 @@ func (r *results) summary() string {
 //go:embed page.tmpl
 var pageText string
 
-// within returns the results of a part's experiments.
-func (r *results) within(p part) *results {
-	own := &results{Origins: map[string]string{}, Programs: r.Programs}
+// within returns the results of the named experiments, and whether each of them has some.
+func (r *results) within(names string) (own *results, complete bool) {
+	experiments := experimentsNamed(names)
+	own = &results{Origins: map[string]string{}, Programs: r.Programs}
 	for _, f := range r.Figures {
-		if slices.ContainsFunc(p.experiments, func(e experiment) bool { return e.name == f.Experiment }) {
+		if f.Tree == here && slices.ContainsFunc(experiments, func(e experiment) bool { return e.name == f.Experiment }) {
 			own.Figures, own.Origins[f.Experiment] = append(own.Figures, f), r.Origins[f.Experiment]
 		}
 	}
-	return own
+	return own, len(own.Origins) == len(experiments)
 }
 
 // origin says where the figures come from. If they are from several runs, it names the experiments of each.
@@ -137,59 +133,59 @@ func (r *results) origin() string {
 	return strings.Join(runs, "; and ")
 }
 
-// beside shows the median of a system's figure and, unless it is the reference itself, its ratio to that of the reference.
-func (r *results) beside(system, reference string, callers int, name string) string {
-	values := r.at(system, callers, name)
-	if system == reference {
-		return number(median(values))
-	}
-	return fmt.Sprintf("%s (%.2f)", number(median(values)), median(ratio(values, r.at(reference, callers, name))))
-}
+// render executes a template of page.tmpl.
+func (r *results) render(name string) string {
+	functions := template.FuncMap{
+		// These return a value for each round,
+		"at": r.at, "of": r.values, "rates": r.rates, "speedups": r.speedups, "toUnvalidated": r.toUnvalidated,
+		// which these turn into one number.
+		"median": func(values []float64) string { return number(median(values)) },
+		"worst":  func(values []float64) string { return number(worst(values)) },
 
-// render returns a part of the page.
-func (r *results) render(p part) string {
-	r = r.within(p)
+		"origin": r.origin, "join": strings.Join, "table": r.table, "quotients": r.quotientTable,
+		"networkTable": r.networkTable, "branchTable": r.branchTable, "serializableTable": r.serializableTable,
+	}
+
 	var text strings.Builder
-	check(template.Must(template.New("page").Funcs(template.FuncMap{
-		"at": func(system string, callers int, name string) string {
-			return number(median(r.at(system, callers, name)))
-		},
-		"of":    func(system, condition, name string) string { return number(median(r.values(system, condition, name))) },
-		"share": func(a, b string) string { return number(median(r.rates(a, b, 64))) },
-		// These two return two cells of a row each.
-		"latency": func(system, reference string) string {
-			return r.beside(system, reference, 1, p50) + " | " + number(median(r.at(system, 1, p99)))
-		},
-		"load": func(system, reference string) string {
-			return r.beside(system, reference, usualCallers, perSecond) + " | " + r.beside(system, reference, usualCallers, otherCPU)
-		},
-		"condition": func(name string) string { return append(r.conditions(name), figure{})[0].Condition },
-		"origin":    r.origin, "quotients": r.quotientTable, "table": r.table, "loops": r.loops, "branches": r.branchTable, "join": strings.Join,
-		"serializableTable": r.serializableTable,
-	}).Parse(pageText)).ExecuteTemplate(&text, p.name, r))
-	return p.heading + text.String()
+	check(template.Must(template.New("page").Funcs(functions).Parse(pageText)).ExecuteTemplate(&text, name, r))
+	return strings.TrimSpace(text.String())
 }
 
-// writePage writes each part of the page for which all experiments have figures, and keeps the others.
-func (r *results) writePage(path string) (err error) {
-	old, _ := os.ReadFile(path) // there may be none
-	before, page := string(old), ""
-	for _, p := range slices.Backward(parts) {
-		text := ""
-		if start := strings.Index(before, p.heading); start >= 0 {
-			before, text = before[:start], before[start:]
+// pages are written by hand, except for their generated blocks.
+var pages = []string{"reference/performance.md", "reference/benchmarks.md"}
+
+// generatedBlock matches a block of a page. Its first line names its template, and its experiments as -only does.
+var generatedBlock = regexp.MustCompile(`(?s)(<!-- generated: (\S+) from (\S+) -->).*?(<!--end-->)`)
+
+// renew replaces each block of a page for which all experiments have figures, and keeps the others.
+func (r *results) renew(page string) string {
+	return generatedBlock.ReplaceAllStringFunc(page, func(block string) string {
+		match := generatedBlock.FindStringSubmatch(block)
+		firstLine, name, experiments, lastLine := match[1], match[2], match[3], match[4]
+
+		own, complete := r.within(experiments)
+		if complete {
+			return firstLine + "\n\n" + own.render(name) + "\n\n" + lastLine
+		}
+		if len(own.Figures) > 0 {
+			logf("the block %s is not renewed: it needs all of %s", name, experiments)
+		}
+		return block
+	})
+}
+
+// writePages renews the pages and charts in the documentation directory.
+func (r *results) writePages(docs string) error {
+	return try(func() {
+		for _, page := range pages {
+			path := filepath.Join(docs, page)
+			check(os.WriteFile(path, []byte(r.renew(string(must(os.ReadFile(path))))), 0o644))
 		}
 
-		switch measured := len(r.within(p).Origins); {
-		case measured == len(p.experiments):
-			text = r.render(p)
-			if p.name == "cost" {
-				err = os.WriteFile(strings.TrimSuffix(path, ".md")+".svg", []byte(r.chart()), 0o644)
+		for _, c := range charts {
+			if own, complete := r.within(c.experiments); complete {
+				check(os.WriteFile(filepath.Join(docs, c.file), []byte(c.draw(own)), 0o644))
 			}
-		case measured > 0:
-			logf("the part %s of the page is not renewed: only %d of its %d experiments have figures", p.name, measured, len(p.experiments))
 		}
-		page = text + page
-	}
-	return errors.Join(err, os.WriteFile(path, []byte(page), 0o644))
+	})
 }

@@ -14,22 +14,21 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 )
 
 // Names of figures and conditions. page.tmpl uses them too.
 const (
-	perSecond      = "a second"
+	perSecond      = "per second"
 	p50, p99       = "p50 ms", "p99 ms"
 	longest        = "longest ms"
 	longestGap     = "longest gap ms"
-	nodeCPU        = "CPU of nodes us"
-	otherCPU       = "CPU of others us"
-	branchCPU      = "CPU of the database us"
+	nodeCPU        = "node CPU µs"
+	otherCPU       = "participant CPU µs"
+	branchCPU      = "database CPU µs"
 	timesReference = "times the reference"
 	idleCPU        = "% of a core, three nodes"
-	diskWritten    = "disk KiB a node"
-	memory         = "MiB of a node"
+	diskWritten    = "KiB written per node"
+	memory         = "MiB per node"
 	untilCommit    = "ms until a commit"
 	longestCall    = "ms of the longest call"
 	failedCalls    = "failed calls"
@@ -47,11 +46,11 @@ const (
 	stillLocked    = "rows that stay locked"
 
 	openConnections = "connections" // of idle databases
-	statementRate   = "statements a second"
-	writeRate       = "writes a second"
+	statementRate   = "statements per second"
+	writeRate       = "writes per second"
 	nodesShare      = "% of a core, all nodes"
 
-	commitRate         = "commits a second" // under contention
+	commitRate         = "commits per second" // under contention
 	failedTransactions = "failed"
 
 	apart                = "1 ms apart"
@@ -134,7 +133,7 @@ func (r *results) write(path string) error {
 
 // describe fills in the origin of an experiment's figures.
 func (r *results) describe(ctx context.Context, experiment string, s settings) {
-	cpu, kernel := "an unknown processor", ""
+	cpu, kernel := "an unknown processor", runtime.GOOS
 	info, _ := os.ReadFile("/proc/cpuinfo") // only shown
 	for line := range strings.Lines(string(info)) {
 		if name, value, _ := strings.Cut(line, ":"); strings.TrimSpace(name) == "model name" {
@@ -143,14 +142,16 @@ func (r *results) describe(ctx context.Context, experiment string, s settings) {
 	}
 	if release, err := os.ReadFile("/proc/sys/kernel/osrelease"); err == nil {
 		version, _, _ := strings.Cut(strings.TrimSpace(string(release)), "-")
-		kernel = "Linux " + version + ", "
+		kernel = "Linux " + version
 	}
-	machine := fmt.Sprintf("%d CPUs (%s), %s%s/%s", runtime.NumCPU(), cpu, kernel, runtime.GOOS, runtime.GOARCH)
-	commit := must(output(ctx, ".", "git", "describe", "--always", "--exclude=*", "--dirty= with changes"))
-	r.Origins = map[string]string{experiment: fmt.Sprintf("on %s at commit %s, on %s: %d rounds, each figure for %s after %s of warm-up",
-		time.Now().Format("2 January 2006"), commit, machine, s.Rounds, s.Duration, s.Warmup)}
+	machine := fmt.Sprintf("%d CPUs (%s)", runtime.NumCPU(), cpu)
+	commit := must(output(ctx, ".", "git", "rev-parse", "--short", "HEAD"))
+	if must(output(ctx, repository(ctx), "git", "diff", "--name-only", "HEAD", "--", ":!docs")) != "" { // an earlier run may have changed the pages
+		commit += " with changes"
+	}
+	r.Origins = map[string]string{experiment: fmt.Sprintf("at commit %s with `-rounds=%d -duration=%s` on %s", commit, s.Rounds, s.Duration, machine)}
 
-	r.Programs = []string{runtime.Version()}
+	r.Programs = []string{kernel, runtime.Version()}
 	for _, command := range [][]string{{"etcd", "--version"}, {"psql", "--version"}} {
 		if out, err := exec.Command(command[0], command[1:]...).Output(); err == nil {
 			first, _, _ := strings.Cut(string(out), "\n")
@@ -159,20 +160,27 @@ func (r *results) describe(ctx context.Context, experiment string, s settings) {
 	}
 }
 
+// withoutSpread are the figures of which a table shows only the median. They vary with the throughput beside them.
+var withoutSpread = []string{p50, p99, nodeCPU, otherCPU, diskWritten, memory}
+
 // table has a row for each system and condition under which the first figure was measured in this tree.
 func (r *results) table(names ...string) string {
 	if len(r.conditions(names[0])) == 0 {
 		return ""
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "| system | | %s |\n|---|---|%s\n", strings.Join(names, " | "), strings.Repeat("---:|", len(names)))
+	fmt.Fprintf(&b, "| system | condition | %s |\n|---|---|%s\n", strings.Join(names, " | "), strings.Repeat("---:|", len(names)))
 	for _, f := range r.conditions(names[0]) {
-		if f.Tree != here || f.Condition == apart && names[0] == perSecond { // those have a table of their own
+		if f.Tree != here {
 			continue
 		}
 		fmt.Fprintf(&b, "| %s | %s |", f.System, f.Condition)
 		for _, name := range names {
-			fmt.Fprintf(&b, " %s |", spread(r.values(f.System, f.Condition, name)))
+			values := r.values(f.System, f.Condition, name)
+			if len(values) > 0 && slices.Contains(withoutSpread, name) {
+				values = []float64{median(values)}
+			}
+			fmt.Fprintf(&b, " %s |", spread(values))
 		}
 		b.WriteByte('\n')
 	}
@@ -182,7 +190,7 @@ func (r *results) table(names ...string) string {
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
 	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, timesReference, idleCPU, untilAnswer, untilSettled, untilDrained) {
-		if f.Tree == here || f.Name == p50 && f.Condition != clients(1) {
+		if f.Tree == here || f.Name == p50 && !strings.HasPrefix(f.Condition, clients(1)) {
 			continue
 		}
 		base, now := r.valuesOf(f.Tree, f.System, f.Condition, f.Name), r.values(f.System, f.Condition, f.Name)
@@ -202,8 +210,8 @@ func (r *results) comparison() (table string) {
 		default:
 			verdict = "worse by less than 5 %"
 		}
-		table += fmt.Sprintf("| %s, %s | %s | %s | %s | %s | %.2f (%.2f–%.2f) | %s |\n",
-			f.System, f.Condition, f.Name, f.Tree, number(median(base)), number(median(now)), median(ratios), low, high, verdict)
+		table += fmt.Sprintf("| %s, %s | %s | %s | %s | %s | %s | %s |\n",
+			f.System, f.Condition, f.Name, f.Tree, number(median(base)), number(median(now)), withConfidence(ratios), verdict)
 	}
 	if table == "" {
 		return ""
@@ -234,12 +242,26 @@ func median(values []float64) float64 {
 	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
 }
 
+// worst returns the greatest value, or NaN if there are none.
+func worst(values []float64) float64 {
+	if len(values) == 0 {
+		return math.NaN()
+	}
+	return slices.Max(values)
+}
+
+// withConfidence shows the median of ratios, and its confidence interval.
+func withConfidence(ratios []float64) string {
+	low, high := confidence(ratios)
+	return fmt.Sprintf("%.2f (%.2f–%.2f)", median(ratios), low, high)
+}
+
 // spread shows the median, the least and the greatest value.
 func spread(values []float64) string {
-	switch len(values) {
-	case 0:
+	switch {
+	case len(values) == 0:
 		return ""
-	case 1:
+	case slices.Min(values) == slices.Max(values):
 		return number(values[0])
 	}
 	return fmt.Sprintf("%s (%s–%s)", number(median(values)), number(slices.Min(values)), number(slices.Max(values)))

@@ -280,6 +280,6 @@ func (r *results) serializableTable() (table string) {
 	if table == "" {
 		return ""
 	}
-	return "| | | commits a second | aborts, % | the databases' CPU for each commit, µs | p50 ms | p99 ms | longest transaction, ms | longest time without a commit, ms |\n" +
+	return "| load | system | commits per second | aborts, % | database CPU µs | p50 ms | p99 ms | longest transaction, ms | longest time without a commit, ms |\n" +
 		"|---|---|---:|---:|---:|---:|---:|---:|---:|\n" + table
 }

@@ -16,21 +16,27 @@ import (
 )
 
 // The systems of the application in the folder spring.
-const withConcordat, withFileStore, withJDBCStore = "spring-concordat", "spring-narayana-file", "spring-narayana-jdbc"
+const (
+	withConcordat, withFileStore    = "spring-concordat", "spring-narayana-file"
+	withJDBCStore, withAsyncPrepare = "spring-narayana-jdbc", "spring-narayana-jdbc-async"
+)
+
+// concordatProfile is the JVM's option for Concordat.
+const concordatProfile = "-Dspring.profiles.active=concordat"
 
 // lockObservation is how long the locks of a killed application are observed.
 const lockObservation = 30 * time.Second
 
 // springCost runs the application with Concordat, and with Narayana and each of its two stores.
 func springCost(ctx context.Context, b *bench) {
-	spring := b.buildSpring(ctx, usualCallers)
+	spring := b.newSpring(ctx, usualCallers)
 	apps := []*application{spring.startWithConcordat(ctx, b.postgres())}
 	var store *sql.DB
 	if !b.Brief {
 		db := b.postgres() // of its own, so that the agents' work does not count as Narayana's
 		storeDSN := must(db.create(ctx))
 		store = b.openPool(db, storeDSN)
-		apps = append(apps, spring.startWithNarayana(ctx, db, withFileStore), spring.startWithNarayana(ctx, db, withJDBCStore, "-Dbench.store="+jdbcURL(storeDSN)))
+		apps = append(apps, spring.startWithNarayana(ctx, db, withFileStore), spring.startWithNarayana(ctx, db, withJDBCStore, jdbcStore(storeDSN)))
 	}
 
 	var rows []row
@@ -99,13 +105,18 @@ type spring struct {
 	threads   int
 }
 
-// buildSpring compiles the application, with sdk/java of the tree that is measured.
-func (b *bench) buildSpring(ctx context.Context, threads int) spring {
+// buildSpring compiles the application, with sdk/java of the same tree.
+func buildSpring(ctx context.Context, source string) {
 	check(errors.Join(skip.NeedsProgram("javac", "default-jdk-headless"), skip.NeedsProgram("mvn", "maven")))
-	dir := filepath.Join(b.Source, "test/bench/spring")
+	dir := filepath.Join(source, "test/bench/spring")
 	if out, err := output(ctx, dir, "mvn", "-B", "-q", "-f", "with-library.xml", "package", "-Dmaven.test.skip"); err != nil {
 		check(fmt.Errorf("%w\n%s", err, out))
 	}
+}
+
+// newSpring returns the application that buildSpring has compiled.
+func (b *bench) newSpring(ctx context.Context, threads int) spring {
+	dir := filepath.Join(b.Source, "test/bench/spring")
 	classPath := filepath.Join(dir, "target/classes") + ":" + string(must(os.ReadFile(filepath.Join(dir, "target/classpath"))))
 
 	java, _, _ := strings.Cut(must(output(ctx, ".", "java", "--version")), "\n")
@@ -121,23 +132,35 @@ func (b *bench) buildSpring(ctx context.Context, threads int) spring {
 // startWithConcordat starts a cluster, and the application with two new databases.
 func (s spring) startWithConcordat(ctx context.Context, db *server) *application {
 	c, dsns := s.startLedgers(ctx, db)
-	return s.startOn(ctx, c.system(withConcordat, nil, db.processes, nil), db, dsns, c.environment(), "-Dspring.profiles.active=concordat")
+	return s.startOn(ctx, c.system(withConcordat, nil, db.processes, nil), db, dsns, c.environment(), concordatProfile)
 }
 
 // startWithNarayana starts the application with two new databases, and further options for the JVM.
 func (s spring) startWithNarayana(ctx context.Context, db *server, name string, options ...string) *application {
 	dsns := [2]string{db.createLedger(ctx), db.createLedger(ctx)}
-	options = append(options, "-Dspring.profiles.active=narayana", "-Dnarayana.node-identifier="+name, "-Dnarayana.log-dir="+filepath.Join(s.dir, name))
-	return s.startOn(ctx, &system{name: name, nodes: pids(), others: db.processes}, db, dsns, nil, options...)
+	return s.startOn(ctx, &system{name: name, nodes: pids(), others: db.processes}, db, dsns, nil, s.narayana(name, options...)...)
 }
 
 func (s spring) startOn(ctx context.Context, sys *system, db *server, dsns [2]string, env []string, options ...string) *application {
-	command := slices.Concat([]string{"java"}, options, []string{
-		"-XX:CompileThresholdScaling=0.2", // so that a short warm-up is enough
-		"-Dbench.from=" + jdbcURL(dsns[0]), "-Dbench.to=" + jdbcURL(dsns[1]), "-cp", s.classPath, "bench.Application",
-	})
-	return s.startApplication(ctx, sys, s.openPools(db, dsns), s.threads, command, env)
+	return s.startApplication(ctx, sys, s.openPools(db, dsns), s.threads, s.command(dsns[:], options...), env)
 }
+
+// command runs the application on two or four databases, with options for the JVM.
+func (s spring) command(dsns []string, options ...string) []string {
+	command := []string{"java", "-XX:CompileThresholdScaling=0.2"} // so that a short warm-up is enough
+	for i, dsn := range dsns {
+		command = append(command, fmt.Sprintf("-Dbench.ledger%d=%s", i+1, jdbcURL(dsn)))
+	}
+	return slices.Concat(command, options, []string{"-cp", s.classPath, "bench.Application"})
+}
+
+// narayana adds the JVM's options for Narayana to the given ones.
+func (s spring) narayana(name string, options ...string) []string {
+	return append(options, "-Dspring.profiles.active=narayana", "-Dnarayana.node-identifier="+name, "-Dnarayana.log-dir="+filepath.Join(s.dir, name))
+}
+
+// jdbcStore returns the JVM's option that moves Narayana's log from files into a database.
+func jdbcStore(dsn string) string { return "-Dbench.store=" + jdbcURL(dsn) }
 
 func jdbcURL(dsn string) string {
 	u := must(url.Parse(dsn))
@@ -148,7 +171,7 @@ func jdbcURL(dsn string) string {
 
 // killedApplication measures for how long the application's rows stay locked after a kill, with Concordat and with Narayana.
 func killedApplication(ctx context.Context, b *bench) {
-	spring, db := b.buildSpring(ctx, sessions), b.postgres()
+	spring, db := b.newSpring(ctx, sessions), b.postgres()
 
 	a := spring.startWithConcordat(ctx, db)
 	if locked := b.measureLocks(ctx, a); locked > 0 {

@@ -13,7 +13,7 @@ import (
 
 var kvPair = []string{"accounts", "payments"}
 
-// submit measures submitted transactions over no-op and KV participants, beside the reference systems.
+// submit measures submitted transactions over no-op and KV participants, beside etcd.
 func submit(ctx context.Context, b *bench) {
 	c := b.newTestbed("concordat").startCluster(ctx, local.Config{Participants: kvPair})
 	noops := pids(c.startNoopPair(ctx)...)
@@ -31,17 +31,15 @@ func submit(ctx context.Context, b *bench) {
 	completed := c.system("concordat-completed", c.atLeader, noops, branches)
 	completed.wait = pb.Wait_COMPLETED
 	rows := []row{
-		{grpc, 1, true}, {http, 1, false}, {completed, 64, true}, {http, 64, true}, {grpc, 64, true},
+		{grpc, 1, true}, {completed, 64, true}, {http, 64, true}, {grpc, 64, true},
 		{c.system("concordat-follower", c.atFollower, noops, branches), 64, false},
 		{kv("concordat-kv", func(_ int, number uint64) uint64 { return number % distinctKeys }), 64, true},
-		{kv("concordat-kv-hot", hot), 64, true}, {kv("concordat-kv-own", hot), hotKeys, false}, {grpc, 256, false},
+		{kv("concordat-kv-hot", hot), 64, true},
 	}
 	if !b.Brief {
-		echo, raft, baseline := b.newTestbed("baseline").startBaseline(ctx).systems()
 		e := b.newTestbed("etcd").startEtcd(ctx)
 		etcd := &system{name: "etcd", nodes: pids(e.members...), others: pids(), findLeader: e.findLeader, do: e.putAtLeader}
-		rows = append(rows, row{baseline, 256, false}, row{raft, 256, false}, row{baseline, 64, false}, row{raft, 64, false},
-			row{etcd, 64, false}, row{etcd, 1, false}, row{raft, 1, false}, row{echo, 1, false})
+		rows = append(rows, row{etcd, 64, false}, row{etcd, 1, false})
 	}
 	b.measureRows(ctx, rows...)
 }
@@ -89,5 +87,5 @@ func tlsCost(ctx context.Context, b *bench) {
 		return c.system(name, c.atLeader, pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes))
 	}
 	with, without := start(withTLS), start(withoutTLS)
-	b.measureRows(ctx, row{with, 1, false}, row{without, 1, false}, row{with, 64, false}, row{without, 64, false})
+	b.measureRows(ctx, row{with, 64, false}, row{without, 64, false})
 }

@@ -81,17 +81,25 @@ type worker struct {
 	out *json.Decoder
 }
 
-// runInTurn runs an experiment for each tree. One worker works at a time, for one measurement, and in each round
-// another one goes first. If one fails, the others continue.
+// runInTurn runs an experiment for each tree, of which this one is the first. One worker works at a time, for one
+// measurement, and in each round another one goes first. If one fails, the others continue.
 func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r results, failed error) {
 	r.describe(ctx, e.name, o.settings)
+	if !e.compared {
+		trees = trees[:1]
+	}
+	for _, t := range trees {
+		for _, build := range e.builds {
+			if err := try(func() { build(ctx, t.source) }); err != nil {
+				return r, fmt.Errorf("%s of %s: %w", e.name, t.name, err)
+			}
+		}
+	}
+
 	var workers []*worker
 	for _, t := range trees {
-		if t.name != here && !e.compared {
-			continue
-		}
 		w := &worker{settings: o.settings, cmd: exec.CommandContext(ctx, t.bench, workerRole)}
-		if e.name == deployedName || strings.HasPrefix(e.name, agentsName) {
+		if e.isolated {
 			w.cmd = exec.CommandContext(ctx, "unshare", "--net", t.bench, workerRole)
 		}
 		w.Experiment, w.Tree, w.Binary, w.Source = e.name, t.name, t.concordat, t.source

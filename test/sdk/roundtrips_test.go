@@ -7,9 +7,9 @@ import (
 	"testing"
 )
 
-// The page on performance is generated from a template, which must quote the numbers that the suite checks.
+// The page with the benchmark results must quote the numbers that the suite checks.
 func TestPerformancePageHasTheRoundTrips(t *testing.T) {
-	page, err := os.ReadFile("../bench/page.tmpl")
+	page, err := os.ReadFile("../../docs/reference/benchmarks.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -19,7 +19,7 @@ func TestPerformancePageHasTheRoundTrips(t *testing.T) {
 		for _, n := range entries {
 			row := fmt.Sprintf("| %s | %s | %d | %d | %d |", language, databases[n.engine], n.without, n.caller, n.service)
 			if !strings.Contains(strings.ToLower(string(page)), row) {
-				t.Errorf("test/bench/page.tmpl lacks the row %s", row)
+				t.Errorf("benchmarks.md lacks the row %s", row)
 			}
 		}
 	}

@@ -1,6 +1,6 @@
-"""Transfers between two databases, with SQLAlchemy and a thread for each client. See application.go.
+"""Transfers between databases, with SQLAlchemy and a thread for each client. See application.go.
 
-Usage: transfer.py FROM_URL TO_URL
+Usage: transfer.py DATABASE_URL...
 """
 
 import os
@@ -23,27 +23,27 @@ def open_ledger(url: str) -> Engine:
     return concordat.sqlalchemy.wrap(engine)
 
 
-source, target = map(open_ledger, sys.argv[1:])
+ledgers = [open_ledger(url) for url in sys.argv[1:]]
 
 
 @concordat.transaction
-def transfer(account: int) -> None:
-    with source.begin() as connection:
-        connection.execute(WITHDRAW, {"account": account})
-    with target.begin() as connection:
-        connection.execute(DEPOSIT, {"account": account})
+def transfer(account: int, databases: int) -> None:
+    for i, ledger in enumerate(ledgers[:databases]):
+        with ledger.begin() as connection:
+            connection.execute(DEPOSIT if i % 2 else WITHDRAW, {"account": account})
 
 
 def answer(request: str) -> str:
+    account, databases, _reads = map(int, request.split())
     try:
-        transfer(int(request))
+        transfer(account, databases)
     except Exception as error:
         return repr(error).replace("\n", " ")
     return "committed"
 
 
 def serve() -> None:
-    with socket.create_connection(("127.0.0.1", int(os.environ["BENCH_PORT"]))) as benchmark:
+    with socket.create_connection(("127.0.0.2", int(os.environ["BENCH_PORT"]))) as benchmark:
         for request in benchmark.makefile():
             benchmark.sendall(f"{answer(request)}\n".encode())
 

@@ -17,7 +17,7 @@ const concordat = new Client();
 const [from, to] = urls.map((url) => wrap(new Pool({ connectionString: url, max: clients, idleTimeoutMillis: 0 })));
 
 async function answer(request) {
-  const account = Number(request);
+  const account = Number(request.split(" ")[0]);
   try {
     await concordat.transaction(async function transfer() {
       await from.query("UPDATE acct SET balance = balance - 1 WHERE id = $1", [account]);
@@ -30,7 +30,7 @@ async function answer(request) {
 }
 
 async function serve() {
-  const benchmark = connect(Number(process.env.BENCH_PORT), "127.0.0.1");
+  const benchmark = connect(Number(process.env.BENCH_PORT), "127.0.0.2");
   for await (const request of createInterface({ input: benchmark })) {
     benchmark.write(`${await answer(request)}\n`);
   }

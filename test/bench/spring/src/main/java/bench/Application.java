@@ -15,6 +15,9 @@ import java.lang.management.ManagementFactory;
 import java.net.Socket;
 import java.nio.charset.StandardCharsets;
 import java.sql.SQLException;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
 import javax.sql.DataSource;
 import org.jboss.tm.XAResourceRecoveryRegistry;
 import org.postgresql.xa.PGXADataSource;
@@ -22,6 +25,7 @@ import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Profile;
 import org.springframework.jdbc.core.JdbcTemplate;
@@ -29,7 +33,7 @@ import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
-/** Transfers between two databases, with the profile concordat or narayana. See spring.go and application.go. */
+/** Transfers between databases, with the profile concordat or narayana. See spring.go and application.go. */
 @SpringBootApplication
 public class Application {
     @Value("${bench.clients}")
@@ -58,22 +62,24 @@ public class Application {
 
     @Service
     public static class Bank {
-        private final JdbcTemplate from;
-        private final JdbcTemplate to;
+        private static final String WITHDRAW = "UPDATE acct SET balance = balance - 1 WHERE id = ?";
+        private static final String DEPOSIT = "UPDATE acct SET balance = balance + 1 WHERE id = ?";
 
-        Bank(DataSource from, DataSource to) {
-            this.from = new JdbcTemplate(from);
-            this.to = new JdbcTemplate(to);
+        private final List<JdbcTemplate> ledgers;
+
+        Bank(Map<String, DataSource> poolsByName) {
+            ledgers = new TreeMap<>(poolsByName)
+                    .values().stream().map(JdbcTemplate::new).toList();
         }
 
         /** In each profile, only one of the annotations has an effect. */
         @ConcordatTransaction
         @Transactional
-        public void transfer(int account, int reads) {
-            read(from, account, reads);
-            from.update("UPDATE acct SET balance = balance - 1 WHERE id = ?", account);
-            read(to, account, reads);
-            to.update("UPDATE acct SET balance = balance + 1 WHERE id = ?", account);
+        public void transfer(int account, int databases, int reads) {
+            for (int i = 0; i < databases; i++) {
+                read(ledgers.get(i), account, reads);
+                ledgers.get(i).update(i % 2 == 0 ? WITHDRAW : DEPOSIT, account);
+            }
         }
 
         private static void read(JdbcTemplate ledger, int firstAccount, int count) {
@@ -118,13 +124,25 @@ public class Application {
     }
 
     @Bean
-    DataSource from(Pools pools, @Value("${bench.from}") String url) throws SQLException {
-        return pools.of("from", url);
+    DataSource ledger1(Pools pools, @Value("${bench.ledger1}") String url) throws SQLException {
+        return pools.of("ledger1", url);
     }
 
     @Bean
-    DataSource to(Pools pools, @Value("${bench.to}") String url) throws SQLException {
-        return pools.of("to", url);
+    DataSource ledger2(Pools pools, @Value("${bench.ledger2}") String url) throws SQLException {
+        return pools.of("ledger2", url);
+    }
+
+    @Bean
+    @ConditionalOnProperty("bench.ledger3")
+    DataSource ledger3(Pools pools, @Value("${bench.ledger3}") String url) throws SQLException {
+        return pools.of("ledger3", url);
+    }
+
+    @Bean
+    @ConditionalOnProperty("bench.ledger4")
+    DataSource ledger4(Pools pools, @Value("${bench.ledger4}") String url) throws SQLException {
+        return pools.of("ledger4", url);
     }
 
     @Bean
@@ -138,7 +156,7 @@ public class Application {
 
     /** Answers each line of the benchmark with a line, and ends the process when the benchmark has gone. */
     private static void work(Bank bank, int port) {
-        try (Socket socket = new Socket("127.0.0.1", port)) {
+        try (Socket socket = new Socket("127.0.0.2", port)) {
             var requests = new BufferedReader(new InputStreamReader(socket.getInputStream(), StandardCharsets.UTF_8));
             for (String request; (request = requests.readLine()) != null; ) {
                 socket.getOutputStream().write((answer(bank, request) + "\n").getBytes(StandardCharsets.UTF_8));
@@ -154,9 +172,8 @@ public class Application {
             return ManagementFactory.getCompilationMXBean().getTotalCompilationTime() + "ms";
         }
         try {
-            String[] accountAndReads = request.split(" ");
-            int reads = accountAndReads.length > 1 ? Integer.parseInt(accountAndReads[1]) : 0;
-            bank.transfer(Integer.parseInt(accountAndReads[0]), reads);
+            String[] numbers = request.split(" ");
+            bank.transfer(Integer.parseInt(numbers[0]), Integer.parseInt(numbers[1]), Integer.parseInt(numbers[2]));
             return "committed";
         } catch (RuntimeException e) {
             e.printStackTrace();

@@ -1,0 +1,236 @@
+package main
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+)
+
+const (
+	networkDatabases, hotRowCallers = 4, 4
+
+	withGo = "go-concordat"
+
+	// The conditions of network.
+	twoDatabases, fourDatabases, hotRow = "1 client, 2 databases", "1 client, 4 databases", "4 clients, hot row"
+)
+
+// networkLoad is a closed loop of transfers, each with one UPDATE in each of the first databases.
+type networkLoad struct {
+	name               string
+	callers, databases int
+	accounts           uint64 // used in turn
+}
+
+var networkLoads = []networkLoad{
+	{name: twoDatabases, callers: 1, databases: 2, accounts: accounts},
+	{name: fourDatabases, callers: 1, databases: 4, accounts: accounts},
+	{name: hotRow, callers: hotRowCallers, databases: 2, accounts: 1},
+}
+
+// networkClient is an application that can run a networkLoad.
+type networkClient struct {
+	name     string
+	transfer func(ctx context.Context, caller int, t transferRequest) error
+}
+
+// networkLedgers are the databases that all systems of network share. Each has a server of its own, so that
+// concurrent prepares do not wait for the same write-ahead log.
+type networkLedgers struct {
+	*cluster
+	servers []*server
+	dsns    []string
+	pools   []*sql.DB
+	commits [networkDatabases]atomic.Int64 // that the applications have reported, by database
+}
+
+// network compares Concordat with Narayana while a round trip between any two processes takes 1 ms. The loads are
+// light, so that round trips and syncs decide rather than the processors.
+func network(ctx context.Context, b *bench) {
+	delay, roundTrip := delayLoopback(ctx), b.startEcho()
+	l := b.startNetworkLedgers(ctx)
+	clients := l.startClients(ctx)
+	for _, client := range clients {
+		l.warmUp(ctx, client)
+	}
+
+	// The machine's speed drifts, so the rounds are short and many.
+	for round := range 2 * b.Rounds {
+		for _, load := range networkLoads {
+			b.turn(round)
+			b.calibrate(delay, roundTrip)
+			for _, i := range rand.Perm(len(clients)) {
+				l.measureRound(ctx, load, clients[i], b.Duration/3)
+			}
+		}
+	}
+	l.audit(ctx)
+}
+
+func (b *bench) startNetworkLedgers(ctx context.Context) *networkLedgers {
+	l, cfg := new(networkLedgers), local.Config{Databases: map[string]local.Database{}}
+	for i := range networkDatabases {
+		db := b.postgres()
+		name, dsn := fmt.Sprint("ledger-", i+1), db.createLedger(ctx)
+		l.servers, l.dsns, l.pools = append(l.servers, db), append(l.dsns, dsn), append(l.pools, b.openPool(db, dsn))
+
+		cfg.Participants = append(cfg.Participants, name)
+		cfg.Databases[name] = local.Database{Kind: db.agent, DSN: dsn}
+	}
+
+	l.cluster = b.newTestbed("network").startCluster(ctx, cfg)
+	return l
+}
+
+// startClients starts the applications. A base has only those with Concordat.
+func (l *networkLedgers) startClients(ctx context.Context) []networkClient {
+	clients := []networkClient{l.goClient()}
+	start := func(name string, command []string) {
+		a := l.bed.startApplication(ctx, &system{name: name}, [2]*sql.DB(l.pools), hotRowCallers, command, l.environment())
+		clients = append(clients, networkClient{name, a.transfer})
+	}
+	start(withPython, append(l.bed.pythonCommand(ctx), l.dsns...))
+
+	spring := l.bed.newSpring(ctx, hotRowCallers)
+	java := func(options ...string) []string {
+		// With the optimizing compiler, each JVM would need minutes of warm-up.
+		return spring.command(l.dsns, append(options, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")...)
+	}
+	start(withConcordat, java(concordatProfile))
+	if l.bed.Tree != here {
+		return clients
+	}
+
+	startNarayana := func(name string, options ...string) { start(name, java(spring.narayana(name, options...)...)) }
+	newStore := func() string { return jdbcStore(must(l.servers[0].create(ctx))) }
+	startNarayana(withJDBCStore, newStore())
+	startNarayana(withAsyncPrepare, newStore(), "-DCoordinatorEnvironmentBean.asyncPrepare=true")
+	startNarayana(withFileStore)
+	return clients
+}
+
+func (l *networkLedgers) goClient() networkClient {
+	client := l.library(l.Nodes...)
+	var wrapped []*sql.DB
+	for _, pool := range l.pools {
+		wrapped = append(wrapped, concordat.WrapDB(pool))
+	}
+
+	return networkClient{withGo, func(ctx context.Context, _ int, t transferRequest) error {
+		_, err := client.Transaction(ctx, func(ctx context.Context) error {
+			for i, pool := range wrapped[:t.databases] {
+				if err := l.servers[i].update(ctx, pool, i%2, t.account); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		return err
+	}}
+}
+
+// under returns the system in which a client runs a load. It counts the commits for the audit.
+func (l *networkLedgers) under(load networkLoad, client networkClient) *system {
+	return &system{name: client.name, unfinished: l.unfinished, do: func(ctx context.Context, caller int, number uint64) error {
+		if err := client.transfer(ctx, caller, transferRequest{account: number % load.accounts, databases: load.databases}); err != nil {
+			return fmt.Errorf("%s: %w", client.name, err)
+		}
+		for i := range load.databases {
+			l.commits[i].Add(1)
+		}
+		return nil
+	}}
+}
+
+// warmUp opens all connections of a client. It counts transfers rather than time, because a JIT compiler does too.
+func (l *networkLedgers) warmUp(ctx context.Context, client networkClient) {
+	transfers := 500
+	if client.name == withGo || client.name == withPython {
+		transfers = 50
+	}
+
+	load := networkLoad{callers: hotRowCallers, databases: networkDatabases, accounts: accounts}
+	running := startLoad(ctx, l.under(load, client), load.callers, 0)
+	defer running.stop()
+	until(ctx, client.name+" is warm", func(context.Context) (bool, error) { return running.answered(0, transfers), nil })
+	running.stop()
+	check(running.err)
+	logf("%s: %s is warm", l.bed.Tree, client.name)
+}
+
+// measureRound adds the figures of one round to the results. They include the transfers that end after d, which on a
+// hot row have waited longest.
+func (l *networkLedgers) measureRound(ctx context.Context, load networkLoad, client networkClient, d time.Duration) {
+	s := l.under(load, client)
+	running := startLoad(ctx, s, load.callers, 0)
+	defer running.stop()
+	sleep(ctx, d)
+	until(ctx, "two transfers have committed", func(context.Context) (bool, error) { return running.answered(0, 2), nil })
+	running.stop()
+	check(errors.Join(running.err, ctx.Err()))
+	s.drain(ctx)
+
+	var latencies []float64
+	for _, a := range running.answers {
+		latencies = append(latencies, milliseconds(a.ended-a.due))
+	}
+	l.bed.add(s.name, load.name, p50, median(latencies))
+	l.bed.add(s.name, load.name, longest, slices.Max(latencies))
+
+	// A round has few commits, so the time between them is more exact than their number within d.
+	gaps := len(running.answers) - 1
+	l.bed.add(s.name, load.name, commitRate, float64(gaps)/(running.answers[gaps].ended-running.answers[0].ended).Seconds())
+}
+
+// audit checks that each database has exactly the transfers that the applications have reported.
+func (l *networkLedgers) audit(ctx context.Context) {
+	for i, pool := range l.pools {
+		var moved int64
+		check(pool.QueryRowContext(ctx, "SELECT abs(sum(balance)) FROM acct").Scan(&moved))
+		if reported := l.commits[i].Load(); moved != reported {
+			check(fmt.Errorf("database %d has %d transfers, but the applications have reported %d", i+1, moved, reported))
+		}
+	}
+	logf("%s: the databases have exactly the %d reported transfers", l.bed.Tree, l.commits[0].Load())
+}
+
+// speedups returns, for each round, how many times as fast as Narayana's JDBC store a system was: by throughput on
+// the hot row, and otherwise by median latency.
+func (r *results) speedups(system, load string) []float64 {
+	if load == hotRow {
+		return ratio(r.values(system, load, commitRate), r.values(withJDBCStore, load, commitRate))
+	}
+	return ratio(r.values(withJDBCStore, load, p50), r.values(system, load, p50))
+}
+
+// networkTable shows the results of network in this tree.
+func (r *results) networkTable() string {
+	if len(r.speedups(withConcordat, hotRow)) == 0 {
+		return ""
+	}
+
+	table := "| load | system | p50 ms | worst ms | commits per second | speed relative to the JDBC store (95 % confidence) |\n|---|---|---:|---:|---:|---:|\n"
+	for _, load := range networkLoads {
+		group := "**" + load.name + "** "
+		for _, system := range []string{withJDBCStore, withAsyncPrepare, withFileStore, withConcordat, withGo, withPython} {
+			values := func(name string) []float64 { return r.values(system, load.name, name) }
+			speed := "1"
+			if system != withJDBCStore {
+				speed = withConfidence(r.speedups(system, load.name))
+			}
+
+			table += fmt.Sprintf("| %s| %s | %s | %s | %s | %s |\n", group, system,
+				number(median(values(p50))), number(worst(values(longest))), number(median(values(commitRate))), speed)
+			group = ""
+		}
+	}
+	return table + fmt.Sprintf("\nThe measured round trip was %s ms.\n", spread(r.values("echo", apart, roundTripTime)))
+}
