@@ -19,9 +19,9 @@ import java.net.http.HttpClient;
 import java.net.http.HttpResponse;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.logging.Logger;
 import javax.sql.DataSource;
 import org.apache.catalina.startup.Tomcat;
@@ -33,11 +33,11 @@ final class Plain extends HttpServlet {
 
     private final Service service = configure();
     private final List<HikariDataSource> pools = new ArrayList<>();
-    private final Map<String, DataSource> sources = new HashMap<>();
+    private final Map<String, DataSource> sources = new ConcurrentHashMap<>();
     private final HttpClient http = new ConcordatHttpClient(Script.HTTP);
     private final Variant variant = new Variant(
             Concordat.fromEnvironment(),
-            new Jdbc(sources::get),
+            new Jdbc(name -> sources.computeIfAbsent(name, Plain::withProperties)),
             via -> Rpc.INSTANCE == null ? this::post : Rpc.INSTANCE::call);
 
     private Plain() {
@@ -55,6 +55,14 @@ final class Plain extends HttpServlet {
         hooked.setProxyFilters(List.of(new FilterAdapter() {}));
         sources.put("hooked", new ConcordatDataSource(hooked).withParticipant(Main.participant("a")));
         sources.put("druid", new ConcordatDataSource(Main.druid("a")).withParticipant(Main.participant("a")));
+    }
+
+    /** Creates a pool with properties for the driver, from a name such as "b?autosave=always". */
+    private static DataSource withProperties(String name) {
+        String[] parts = name.split("[?]", 2);
+        HikariDataSource pool = Main.pool(parts[0]);
+        pool.setJdbcUrl(pool.getJdbcUrl() + "?" + parts[1]);
+        return new ConcordatDataSource(pool).withParticipant(Main.participant(parts[0]));
     }
 
     static void start() throws Exception {

@@ -227,6 +227,8 @@ final class Script {
             case "socket_timeout" -> Jdbc.held(db).peek().setNetworkTimeout(Runnable::run, 200);
             case "client_info" -> Jdbc.held(db).peek().setClientInfo("ApplicationName", "ann");
             case "bind" -> bind(db, s);
+            case "prepared" -> give(access(db).withConnection(db, connection -> Prepared.run(connection, s)));
+            case "cancel_prepared" -> Prepared.cancelLatest();
             case "set_rollback_only" -> Concordat.setRollbackOnly("on purpose");
             case "active" -> give(Concordat.isActive());
             case "try" -> {
@@ -335,8 +337,8 @@ final class Script {
 
     private void query(String db, String sql, Action<Exception> steps) throws Exception {
         access(db).withConnection(db, connection -> {
-            try (Statement statement = connection.createStatement();
-                    ResultSet rows = statement.executeQuery(sql)) {
+            try (PreparedStatement statement = connection.prepareStatement(sql);
+                    ResultSet rows = statement.executeQuery()) {
                 while (rows.next()) {
                     give(rows.getString(1));
                     unchecked(steps);

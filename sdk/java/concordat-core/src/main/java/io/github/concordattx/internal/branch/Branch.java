@@ -209,11 +209,17 @@ public final class Branch {
     public <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         setRunning(statement);
         try {
-            T result = method.call();
+            T result = method instanceof BeginCarrier<T> carrier
+                    ? dialect.execute(carrier, this::setRunning)
+                    : method.call();
             dialect.afterSuccess(text);
             ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
             return result;
         } catch (SQLException e) {
+            if (dialect.isErrorOfBegin(e)) {
+                throw failOwn(e);
+            }
+
             Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classify(e);
             boolean expectsTimeout = ownLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {

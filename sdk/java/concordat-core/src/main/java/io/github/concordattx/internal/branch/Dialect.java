@@ -13,6 +13,7 @@ import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
+import java.util.function.Consumer;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
@@ -211,6 +212,26 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     // Statements of the application
 
     public abstract void beforeStatement(SqlText text) throws SQLException;
+
+    /** Returns whether the pool and the driver allow a {@link BeginCarrier}. It sends nothing. */
+    public boolean mayMergeBegin() throws SQLException {
+        return false;
+    }
+
+    /** Takes the place of {@link #beforeStatement}, and may leave the begin to {@link #execute}. */
+    public void beforeCarrier(SqlText text) throws SQLException {
+        beforeStatement(text);
+    }
+
+    /** Runs the statement, with the begin if that is due. The consumer then learns which JDBC statement to cancel. */
+    <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
+        return carrier.call();
+    }
+
+    /** Returns whether the error of a statement counts as that of the begin which it has carried. */
+    boolean isErrorOfBegin(SQLException error) {
+        return false;
+    }
 
     void afterSuccess(SqlText text) {}
 

@@ -1,6 +1,8 @@
 package io.github.concordattx.internal.branch;
 
 import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.Arrays;
 import java.util.Collection;
 import java.util.List;
@@ -93,6 +95,21 @@ public final class KnownPools {
     /** Returns whether the pool may run the application's code at each checkout, which could set a tenant. */
     static boolean hasCheckoutHooks(DataSource pool) {
         return HOOK_GETTERS.stream().anyMatch(getter -> isApplicationHook(get(pool, getter)));
+    }
+
+    /**
+     * Returns whether statements that share a text behave as they do alone. HikariCP has no filters that would see the text,
+     * and pgjdbc splits it again. But autosave would undo all statements if one fails, the simple protocol goes on after an
+     * error, and a negative threshold has the server parse all of them before the first runs.
+     */
+    static boolean pipelinesStatements(Connection pooled) throws SQLException {
+        Connection driver = pooled.unwrap(Connection.class);
+        return pooled.getClass().getName().startsWith("com.zaxxer.hikari.")
+                && driver.getClass().getName().equals("org.postgresql.jdbc.PgConnection")
+                && String.valueOf(get(driver, "getAutosave")).equals("NEVER")
+                && String.valueOf(get(driver, "getPreferQueryMode")).startsWith("EXTENDED")
+                && get(driver, "getPrepareThreshold") instanceof Integer threshold
+                && threshold >= 0;
     }
 
     private static boolean isApplicationHook(Object hook) {

@@ -1,12 +1,15 @@
 package io.github.concordattx.internal.branch;
 
+import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Collections;
 import java.util.Map;
+import java.util.Set;
 import java.util.WeakHashMap;
+import java.util.concurrent.ConcurrentHashMap;
 import javax.sql.DataSource;
 
 /** A pool that the application has wrapped, and what its branches have learnt about it. */
@@ -25,6 +28,8 @@ public final class Pool {
      * ones from it. A restart or failover makes a receipt outdated, but also ends its connection.
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
+    /** The levels at which a begin has succeeded in PostgreSQL. A standby, for one, refuses only SERIALIZABLE. */
+    final Set<Isolation> provenLevels = ConcurrentHashMap.newKeySet();
     /** False until a branch has asked the driver. */
     volatile boolean knownAsPostgres;
     /** A branch has found that the driver replays no transactions on this pool's connections. */

@@ -11,10 +11,12 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
+import java.util.function.Consumer;
 import java.util.stream.Collectors;
 
 /** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
@@ -26,14 +28,27 @@ final class Postgres extends Dialect {
     /** The SQLSTATE with which begin_branch asks for remember_settings. */
     private static final String LISTS_SETTINGS = "YC006";
 
+    private static final String NO_SUCH_SAVEPOINT = "3B001";
+    /** The refusals of begin_branch, and the loss of the session, which ends the branch whichever statement it hits. */
+    private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
+
+    private static final int BEGIN_PARAMETERS = 5;
+
     private record Begin(Isolation isolation, boolean independent) {}
+
+    /** Sends the statements that begin a branch. */
+    private interface BeginTrip<T> {
+        T send(List<String> statements, Begin begin) throws SQLException;
+    }
 
     private final List<String> pending = new ArrayList<>();
 
     /** The begin that waits for the first round trip, or null. */
     private Begin dueBegin;
-    /** The round trip that begins the branch has succeeded. No statement of the application runs before that. */
+    /** The begin is known to have succeeded. */
     private boolean begun;
+    /** The error of a statement that has carried the begin, while it is unknown which of the two has failed; or else null. */
+    private SQLException carrierError;
 
     /** The branch may be prepared, and its validation has not succeeded. */
     private boolean awaitsValidation;
@@ -236,6 +251,53 @@ final class Postgres extends Dialect {
         flush();
     }
 
+    @Override
+    public boolean mayMergeBegin() throws SQLException {
+        return KnownPools.pipelinesStatements(connection);
+    }
+
+    @Override
+    public void beforeCarrier(SqlText text) throws SQLException {
+        boolean merges = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation) && !text.changesSettings();
+        if (merges) {
+            keepLocks(text); // If this has to ask the database, the begin goes with the question.
+        } else {
+            beforeStatement(text);
+        }
+    }
+
+    @Override
+    <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
+        if (dueBegin == null) {
+            return carrier.call();
+        }
+
+        try {
+            return sendBegin(takePending(), (statements, begin) -> {
+                // A space after the last semicolon would shift the position in the statement's errors.
+                PreparedStatement combined =
+                        carrier.prepareAfter(String.join("; ", statements) + ";", BEGIN_PARAMETERS);
+                bindBegin(combined, begin);
+                running.accept(combined);
+                combined.execute();
+
+                for (int i = 0; i < statements.size(); i++) {
+                    combined.getMoreResults();
+                }
+                return carrier.result();
+            });
+        } catch (SQLException e) {
+            carrierError = e;
+            throw e;
+        }
+    }
+
+    @Override
+    boolean isErrorOfBegin(SQLException error) {
+        return error.equals(carrierError)
+                && ERRORS_OF_BEGIN.stream().anyMatch(String.valueOf(error.getSQLState())::startsWith);
+    }
+
     /** Even a branch that tracks no settings needs this, because mark_branch compares role and search_path. */
     @Override
     public void keepSettings(SqlText text) {
@@ -310,8 +372,25 @@ final class Postgres extends Dialect {
 
     @Override
     public void rollbackTo(String name) throws SQLException {
-        pending.add("ROLLBACK TO SAVEPOINT " + name);
-        flush();
+        String rollback = "ROLLBACK TO SAVEPOINT " + name;
+        if (carrierError != null && pending.isEmpty()) {
+            rollBackCarrier(rollback);
+        } else {
+            pending.add(rollback);
+            flush();
+        }
+    }
+
+    /** The savepoint was sent between the begin and the statement, so it exists only if the begin has succeeded. */
+    private void rollBackCarrier(String rollback) throws SQLException {
+        try {
+            run(rollback);
+        } catch (SQLException e) {
+            pool.provenLevels.clear();
+            throw NO_SUCH_SAVEPOINT.equals(e.getSQLState()) ? carrierError : e;
+        }
+        carrierError = null;
+        begun = true;
     }
 
     @Override
@@ -381,20 +460,28 @@ final class Postgres extends Dialect {
         return cells.get(cells.size() - 1);
     }
 
-    private List<String> flush() throws SQLException {
+    private List<String> takePending() {
         List<String> statements = List.copyOf(pending);
         pending.clear();
+        return statements;
+    }
 
+    private List<String> flush() throws SQLException {
+        List<String> statements = takePending();
         if (dueBegin != null) {
-            Begin begin = dueBegin;
-            dueBegin = null;
-            return sendBegin(begin, statements);
+            return sendBegin(statements, this::runBegin);
+        }
+        if (!begun) { // The next statement could run outside a branch.
+            throw new SQLException(
+                    "the first statement has failed in the driver, so the branch may not have begun", carrierError);
         }
         return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
     }
 
-    /** Begins the branch, and runs further statements in the same round trip. */
-    private List<String> sendBegin(Begin begin, List<String> then) throws SQLException {
+    /** Sends the begin that is due, and further statements in the same round trip. */
+    private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
+        Begin begin = dueBegin;
+        dueBegin = null;
         boolean remembersSettings = pool.listsSettings;
         tracksSettings |= remembersSettings;
 
@@ -409,9 +496,10 @@ final class Postgres extends Dialect {
         statements.addAll(then);
 
         try {
-            List<String> cells = runWithBeginArguments(statements, begin.independent);
+            T result = trip.send(statements, begin);
             begun = true;
-            return cells;
+            pool.provenLevels.add(begin.isolation);
+            return result;
         } catch (SQLException e) {
             if (remembersSettings || !LISTS_SETTINGS.equals(e.getSQLState())) {
                 throw e;
@@ -421,22 +509,27 @@ final class Postgres extends Dialect {
         // No statement of the application has run yet, so it need not see this error.
         pool.listsSettings = true;
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
-        return sendBegin(begin, then);
+        dueBegin = begin;
+        return sendBegin(then, trip);
     }
 
     /**
      * With parameters, most branches send the same text, so the driver can keep it prepared, and PostgreSQL need not
      * parse it again. The driver's own settings decide that, as for the application's statements, so a pooler works.
      */
-    private List<String> runWithBeginArguments(List<String> statements, boolean independent) throws SQLException {
+    private List<String> runBegin(List<String> statements, Begin begin) throws SQLException {
         String text = String.join("; ", statements);
         try (PreparedStatement statement = connection.unwrap(Connection.class).prepareStatement(text)) {
-            statement.setString(1, state.terms.name());
-            statement.setInt(2, Math.toIntExact(state.timeLeft()));
-            statement.setInt(3, (int) Math.min(state.terms.lockTimeout(), Terms.MAX_TIMEOUT));
-            statement.setBoolean(4, independent);
-            statement.setString(5, pool.participant);
+            bindBegin(statement, begin);
             return cells(statement, statement.execute(), statements.size());
         }
+    }
+
+    private void bindBegin(PreparedStatement statement, Begin begin) throws SQLException {
+        statement.setString(1, state.terms.name());
+        statement.setInt(2, Math.toIntExact(state.timeLeft()));
+        statement.setInt(3, (int) Math.min(state.terms.lockTimeout(), Terms.MAX_TIMEOUT));
+        statement.setBoolean(4, begin.independent);
+        statement.setString(5, pool.participant);
     }
 }

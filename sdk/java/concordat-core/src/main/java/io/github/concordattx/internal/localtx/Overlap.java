@@ -2,6 +2,7 @@ package io.github.concordattx.internal.localtx;
 
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.BeginCarrier;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.SqlText;
@@ -123,7 +124,7 @@ final class Overlap {
         }
 
         if (!transaction.isAborted()) { // Otherwise the database refuses all but ROLLBACK TO.
-            beforeStatement(session, text);
+            beforeStatement(session, text, method);
             if (transaction.isFirstWrite(text)) {
                 countWriter();
             }
@@ -191,9 +192,13 @@ final class Overlap {
         }
     }
 
-    private void beforeStatement(Session session, SqlText text) {
+    private void beforeStatement(Session session, SqlText text, Work<?, SQLException> method) {
         local.settings.beforeStatement(session, text);
-        branch.ownRun(() -> branch.dialect().beforeStatement(text));
+        if (method instanceof BeginCarrier) {
+            branch.ownRun(() -> branch.dialect().beforeCarrier(text));
+        } else {
+            branch.ownRun(() -> branch.dialect().beforeStatement(text));
+        }
         if (text.mayChangeReadOnlyDefault()) {
             branch.dialect().watchReadOnlyDefault();
         }
@@ -271,7 +276,7 @@ final class Overlap {
         Work<Boolean, SQLException> wrote = dialect.forbidWrites() ? () -> false : branch.own(dialect::watchWrites);
         dialect.hideLocalSettings(); // The rollback below applies them again.
         reader.resumeSettings();
-        beforeStatement(session, text);
+        beforeStatement(session, text, method);
 
         T result;
         try {

@@ -94,6 +94,11 @@ public final class Session {
         });
     }
 
+    /** Returns whether the next statement may share the round trip of the branch's begin. */
+    public boolean mayMergeBegin() throws SQLException {
+        return !branch.hasBegun() && dialect.mayMergeBegin();
+    }
+
     public void opened(Statement statement) {
         handle.statements.add(statement);
         local.statements.add(statement);

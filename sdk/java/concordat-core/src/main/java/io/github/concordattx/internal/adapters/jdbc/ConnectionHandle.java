@@ -138,8 +138,11 @@ public final class ConnectionHandle implements InvocationHandler {
             current.opened(statement);
         }
         String sql = args != null && args[0] instanceof String text ? text : "";
+        boolean isPreparedWithoutOptions = method.getName().equals("prepareStatement") && args.length == 1;
+        boolean mayBeFirst = current != null && isPreparedWithoutOptions && current.mayMergeBegin();
+        FirstStatement first = mayBeFirst ? new FirstStatement(current, statement, sql) : null;
         return Proxies.create(
-                method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql));
+                method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql, first));
     }
 
     private Object outside(Method method, Object[] args) throws SQLException {

@@ -29,6 +29,8 @@ final class StatementHandle implements InvocationHandler {
     private final Connection connection;
     private final Statement statement;
     private final String prepared;
+    /** Null unless the statement may carry the begin of its branch. */
+    private final FirstStatement first;
     /** The values that may name a setting or its scope, by their index. */
     private final Map<Integer, String> parameters = new HashMap<>();
 
@@ -37,12 +39,18 @@ final class StatementHandle implements InvocationHandler {
     private SqlText text;
 
     StatementHandle(
-            ConnectionHandle handle, Session origin, Connection connection, Statement statement, String prepared) {
+            ConnectionHandle handle,
+            Session origin,
+            Connection connection,
+            Statement statement,
+            String prepared,
+            FirstStatement first) {
         this.handle = handle;
         this.origin = origin;
         this.connection = connection;
         this.statement = statement;
         this.prepared = prepared;
+        this.first = first;
     }
 
     @Override
@@ -67,7 +75,9 @@ final class StatementHandle implements InvocationHandler {
             return Proxies.call(statement, method, args);
         }
 
-        Object result = inside(name, sql, args, () -> Proxies.call(statement, method, args));
+        Work<Object, SQLException> driver =
+                () -> first != null ? first.call(method, args) : Proxies.call(statement, method, args);
+        Object result = inside(name, sql, args, driver);
         return result instanceof ResultSet rows ? wrap(rows, self) : result;
     }
 
@@ -76,7 +86,8 @@ final class StatementHandle implements InvocationHandler {
         switch (name) {
             case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
                 text = origin.parse(sql, parameters);
-                return origin.execute(text, statement, driver);
+                boolean mayBeFirst = first != null && args == null;
+                return origin.execute(text, statement, mayBeFirst ? first.execution(name, text, driver) : driver);
             }
             case "executeBatch", "executeLargeBatch" -> {
                 text = origin.parse(prepared + "\n;" + String.join("\n;", batch), Map.of());

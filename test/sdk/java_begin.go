@@ -1,0 +1,185 @@
+package sdk
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// javaBeginCases check that an application cannot tell when its first statement has carried the begin.
+var javaBeginCases = []Case{
+	{Name: "JDBC/the first statement behaves like a later one", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
+		pools := c.Pools
+		counter := countTrips(c, pools.B.Port)
+		pools.B.Port, pools.B.Size = counter.port, 1
+		f := firstStatements{c, c.StartApp(pools), counter}
+
+		f.checkColdPool()
+		f.checkMethods()
+		f.checkDriverProperties()
+		f.checkCancellation()
+		f.checkAtMostOnce()
+	}},
+	{Name: "JDBC/the first statement meets a begin that has started to fail", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres}, Run: checkFailingBegin},
+	{Name: "JDBC/the first statement passes through Druid's firewall", On: []Engine{Postgres}, Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(Add("druid", x.ID, 1)).OK()
+		c.Transaction(Add("druid", x.ID, 1)).OK() // The firewall would refuse a text with several statements.
+		c.Transaction(prepared("druid", x.Update(4)+" -- comment", "executeUpdate")).Fails("other", "sql injection violation")
+		x.Is(102)
+	}},
+}
+
+// prepared returns a step that calls methods of a PreparedStatement. Its one result has their values and exceptions.
+func prepared(db, sql, calls string) Step {
+	return Step{"op": "prepared", "db": db, "sql": sql, "calls": calls}
+}
+
+// firstStatements is an application whose round trips to the database b are counted.
+type firstStatements struct {
+	*C
+	app     *App
+	counter *tripCounter
+}
+
+func (f firstStatements) post(steps ...Step) Result {
+	f.Helper()
+	return f.PostTo(f.app, "/run", nil, steps...)
+}
+
+// observe runs a step after others, in a transaction that rolls back. It returns the step's result and round trips.
+func (f firstStatements) observe(db string, step Step, earlier ...Step) (result string, trips int64) {
+	f.Helper()
+	start := f.Then(func() { f.counter.trips.Store(0) })
+	stop := f.Then(func() { trips = f.counter.trips.Load() })
+	steps := slices.Concat(earlier, []Step{start, step, stop, Fail(500)})
+
+	result = f.post(Transaction(Op("connection", steps...).With("db", db))).Fails("other", "failed on purpose").Last()
+	return result, trips
+}
+
+// compare runs a step as the first and as the second of a branch. The second spends a round trip on its savepoint, as the
+// first does on the begin unless it carries that.
+func (f firstStatements) compare(step Step, want string, savedTrips int64) {
+	f.Helper()
+	db := step["db"].(string)
+	first, firstTrips := f.observe(db, step)
+	later, laterTrips := f.observe(db, step, Exec(db, "SHOW work_mem"))
+
+	f.Check(first == later && strings.Contains(first, want), "%v: got %q as the first statement and %q later, want %q in both", step, first, later, want)
+	f.Check(laterTrips-firstTrips == savedTrips, "%v: got %d round trips as the first statement and %d later, want %d fewer", step, firstTrips, laterTrips, savedTrips)
+}
+
+func (f firstStatements) checkColdPool() {
+	query := prepared("b", "SELECT 1", "executeQuery")
+	_, cold := f.observe("b", query)
+	_, warm := f.observe("b", query)
+	f.Check(cold > 1 && warm == 1, "got %d round trips and then %d, want only the pool's first begin to be sent alone", cold, warm)
+}
+
+func (f firstStatements) checkMethods() {
+	y, warn := f.Row("b"), Unique("warn")
+	f.B.Define(f, "CREATE FUNCTION "+warn+"(n int) RETURNS int LANGUAGE plpgsql AS $$ BEGIN RAISE WARNING 'careful'; RETURN 1 / n; END $$")
+	update := fmt.Sprint("UPDATE accounts SET balance = balance + ? WHERE id = ", y.ID)
+	const series = "SELECT generate_series(1, ?)"
+
+	for _, test := range []struct {
+		sql, calls, want string
+		savedTrips       int64
+	}{
+		{update, "setObject 1 1, executeUpdate, getUpdateCount, getGeneratedKeys, getWarnings", "1, 1, [], null", 1},
+		{update + " AND false", "setInt 1 1, executeLargeUpdate, getMoreResults, getLargeUpdateCount", "0, false, -1", 1},
+		{update + " RETURNING balance", "setInt 1 1, execute, getResultSet, executeQuery, setInt 1 5, execute, getResultSet", "[101], [102], null, true, [107]", 1},
+		{series, "setInt 1 9, setInt 1 2, executeQuery, getUpdateCount, close, getResultSet", "[1, 2], -1, null, 55000", 1},
+		{"SELECT 2", "execute, closeOnCompletion, isClosed, getResultSet, isClosed", "false, [2], true", 1},
+		{"SELECT current_query()", "executeQuery", "[SELECT current_query()]", 1},
+		{"SELECT " + warn + "(1)", "executeQuery, getWarnings, clearWarnings, getWarnings", "careful", 1},
+		{"SELECT " + warn + "(0)", "executeQuery, getWarnings", "careful", 1},
+		{"SELECT ?, nothing()", "setInt 1 1, executeQuery", "Position: 12", 1},
+		{"SELECT 1 / ?", "setInt 1 0, executeQuery, setInt 1 1, executeQuery", "22012", 1},
+		{"INSERT INTO accounts VALUES (1, ?)", "setNull 1 4, executeUpdate", "23502", 1},
+
+		{series, "setInt 1 3, setMaxRows 2, executeQuery", "[1, 2]", 0},
+		{series, "setInt 1 3, setFetchSize 2, executeQuery", "[1, 2, 3]", 0},
+		{"SELECT pg_sleep(20)", "setQueryTimeout 1, executeQuery", "57014", 0},
+		{update, "setInt 1 1, addBatch, clearParameters, executeUpdate", "parameter 1", 0},
+		{update, "executeUpdate", "parameter 1", 0},
+		{update, "setInt 1 1, executeQuery", "No results", 0},
+		{update + " RETURNING id", "setInt 1 1, executeUpdate", "none was expected", 0},
+		{"SELECT 1; SELECT 2", "executeQuery", "Multiple ResultSets", 0},
+	} {
+		step := prepared("b", test.sql, test.calls)
+		f.compare(step, test.want, test.savedTrips)
+		f.compare(Begin("b", step).With("end", "rollback"), test.want, test.savedTrips)
+	}
+	f.compare(prepared("b", update, "setInt 1 1, executeUpdate, getGeneratedKeys").With("keys", true), fmt.Sprint(y.ID), 0)
+}
+
+func (f firstStatements) checkDriverProperties() {
+	savedTrips := map[string]int64{
+		"autosave=always":                     0,
+		"autosave=conservative":               0,
+		"preferQueryMode=simple":              0,
+		"preferQueryMode=extendedForPrepared": 1,
+		"defaultRowFetchSize=2":               0,
+	}
+	if f.Engine != Pgbouncer {
+		savedTrips["prepareThreshold=1"] = 1
+	}
+
+	for property, saved := range savedTrips {
+		db := "b?" + property
+		f.post(Transaction(Query(db, "SELECT 1"))).OK()
+		f.compare(prepared(db, "SELECT 1 / ?", "setInt 1 0, executeQuery, setInt 1 1, executeQuery"), "[1]", saved)
+	}
+}
+
+func (f firstStatements) checkCancellation() {
+	y, sleep := f.Row("b"), "SELECT pg_sleep(20) AS "+Unique("nap")
+	f.Go(func() {
+		f.Eventually("the statement runs", func() bool {
+			return len(f.B.Column(f, "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query = '"+sleep+"'")) > 0
+		})
+		f.post(Op("cancel_prepared")).OK()
+	})
+
+	f.post(Transaction(prepared("b", sleep, "executeQuery"), y.Add(1))).OK().Says("57014", "user request")
+	y.Is(101)
+}
+
+// checkAtMostOnce counts executions with a sequence, which no rollback undoes.
+func (f firstStatements) checkAtMostOnce() {
+	y, sequence, fail := f.Row("b"), Unique("executions"), Unique("fail")
+	next := "nextval('" + sequence + "')"
+	f.B.Define(f, "CREATE SEQUENCE "+sequence,
+		"CREATE FUNCTION "+fail+"(code text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM "+next+"; RAISE USING ERRCODE = code; END $$")
+
+	// A begin could raise the first two as well. After the third, the driver considers a retry.
+	for _, code := range []string{"42883", "42501", "26000"} {
+		f.post(Transaction(prepared("b", "SELECT "+fail+"('"+code+"')", "executeQuery"), y.Add(1))).OK().Says(code)
+	}
+	y.Is(103)
+
+	f.post(Transaction(f.Call(y.Add(1)), Begin("b", Query("b", "SELECT "+next)))).Fails("second-call")
+	f.post(Query("b", "SELECT "+next)).OK("4")
+}
+
+// checkFailingBegin changes a database of its own under a warm pool. Its branches roll back, so it needs no agent.
+func checkFailingBegin(c *C) {
+	db, pools := c.B.Server.NewDatabase(c), c.Pools
+	db.Define(c, "CREATE SEQUENCE executions")
+	pools.B = db.Pool(1)
+	app, count := c.StartApp(pools), Query("b", "SELECT nextval('executions')")
+	run := func(step Step) Result { return c.PostTo(app, "/run", nil, Transaction(step, Fail(500))) }
+
+	run(count).Fails("other", "failed on purpose").Yields("1")
+	db.Declare(c, "app.tenant", "transaction")
+	run(count).Fails("other", "failed on purpose").Yields("2")
+
+	for i, step := range []Step{Try(count), Try(Begin("b", Try(count), Try(count)))} {
+		db.Do(c, "ALTER SCHEMA concordat RENAME TO hidden")
+		run(step).Fails("rollback-only", "not set up")
+		db.Do(c, "ALTER SCHEMA hidden RENAME TO concordat")
+		run(count).Fails("other", "failed on purpose").Yields(fmt.Sprint(3 + i))
+	}
+}
