@@ -8,6 +8,10 @@ import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
 import java.lang.System.Logger.Level;
+import java.nio.ByteBuffer;
+import java.nio.charset.StandardCharsets;
+import java.security.MessageDigest;
+import java.security.NoSuchAlgorithmException;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
@@ -32,7 +36,7 @@ final class Postgres extends Dialect {
     /** The refusals of begin_branch, and the loss of the session, which ends the branch whichever statement it hits. */
     private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
 
-    private static final int BEGIN_PARAMETERS = 5;
+    private static final int BEGIN_PARAMETERS = 6;
 
     private record Begin(Isolation isolation, boolean independent) {}
 
@@ -492,7 +496,7 @@ final class Postgres extends Dialect {
         if (remembersSettings) {
             statements.add("CALL concordat.remember_settings()");
         }
-        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + SCHEMA_VERSION + ")");
+        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + SCHEMA_VERSION + ", ?)");
         statements.addAll(then);
 
         try {
@@ -531,5 +535,16 @@ final class Postgres extends Dialect {
         statement.setInt(3, (int) Math.min(state.terms.lockTimeout(), Terms.MAX_TIMEOUT));
         statement.setBoolean(4, begin.independent);
         statement.setString(5, pool.participant);
+        statement.setLong(6, lockKey(state.terms.name()));
+    }
+
+    /** Computes what the routine lock_key would, to save the database that work. */
+    private static long lockKey(String run) {
+        try {
+            byte[] hash = MessageDigest.getInstance("SHA-256").digest(run.getBytes(StandardCharsets.UTF_8));
+            return ByteBuffer.wrap(hash).getLong();
+        } catch (NoSuchAlgorithmException e) {
+            throw new IllegalStateException("the JVM cannot compute SHA-256", e);
+        }
     }
 }
