@@ -5,5 +5,6 @@ imports only those before it, which ``make check`` enforces:
 
     wire, cluster, branch, localtx, hold, request, caller, adapters
 
-Below all of them are ``log``, ``context``, and ``runtime``, which lets the same code serve both threads and asyncio.
+Below all of them are ``log``, ``context``, ``workers``, and ``runtime``, which lets the same code serve both threads
+and asyncio.
 """

@@ -51,6 +51,7 @@ class Branch(ABC):
     """``lock`` guards the connection. The methods for local transactions expect it, and the others take it."""
 
     lease: Lease
+    is_bound_to_thread = False  # no worker may use the connection
 
     # What local transactions need to know. Unlike the facts of a Dialect, none of these applies in test mode.
     saves_settings = False  # the database has the routines that end a SET LOCAL
@@ -89,6 +90,11 @@ class Branch(ABC):
         self.changed_session = False
         self.tracks_settings = False  # the database lists settings to compare, or a statement has named one to restore
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
+
+        # What ``end`` leaves for ``close``.
+        self._settled = False
+        self._was_interrupted = False  # the server may still be running a statement
+        self._give_back: Callable[[], object] | None = None  # releases or discards the connection
 
         # For a branch that stays open over several calls.
         self.step = step
@@ -157,43 +163,60 @@ class Branch(ABC):
         self.close(commit=False)
 
     def close(self, commit: bool | None) -> bool:
-        """Roll back an open branch, settle a prepared one unless commit is None, and return the connection.
-
-        Return whether nothing is left to settle.
-        """
+        """End the branch unless ``end`` has, and return the connection. Return whether nothing is left to settle."""
         with self.lock, Bound(LOCAL):
-            settled = not self.receipt
-            if not self.connected:
-                return settled
-            self.connected = False
-            interrupted = self.is_open and self._broken
-
-            reusable = False
             try:
-                with suppress(Exception):
-                    if self.is_open:
-                        self._abort_and_note_reads()
-                    elif self.receipt and commit is not None:
-                        settled = self._settle(commit)
-                    if self._failure:
-                        self._failure.participant = self._participant_name()
-
-                    # In a hold, the application's own reset of a setting may have been undone with its call.
-                    may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
-                    reusable = not self._broken and not may_leak and self._restore_connection()
+                self._end(commit)
             finally:
-                self.is_open = False
-                try:
-                    (self.lease.release if reusable else self.lease.discard)()
-                except Exception:
-                    logger.exception("a connection could not be returned to its pool")
-                if self.lease.after_return:
-                    self.lease.after_return()
+                self._return_connection()
+            return self._settled or not self.receipt
 
-            if interrupted:
-                with suppress(Exception):
-                    self._stop_statement()
-            return settled
+    def needs_ending(self, commit: bool | None) -> bool:
+        """Return whether ``end`` has a commit or a rollback to send."""
+        return self.connected and (self.is_open or (bool(self.receipt) and commit is not None))
+
+    def end(self, commit: bool | None) -> None:
+        """Roll back an open branch, or settle a prepared one unless commit is None. ``close`` must follow."""
+        with self.lock, Bound(LOCAL):
+            self._end(commit)
+
+    def _end(self, commit: bool | None) -> None:
+        if not self.connected:
+            return
+        self.connected, self._give_back = False, self.lease.discard
+        self._was_interrupted = self.is_open and self._broken is not None
+
+        try:
+            with suppress(Exception):
+                if self.is_open:
+                    self._abort_and_note_reads()
+                elif self.receipt and commit is not None:
+                    self._settled = self._settle(commit)
+                if self._failure:
+                    self._failure.participant = self._participant_name()
+
+                # In a hold, the application's own reset of a setting may have been undone with its call.
+                may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
+                if not self._broken and not may_leak and self._restore_connection():
+                    self._give_back = self.lease.release
+        finally:
+            self.is_open = False
+
+    def _return_connection(self) -> None:
+        give_back, self._give_back = self._give_back, None
+        if not give_back:
+            return
+
+        try:
+            give_back()
+        except Exception:
+            logger.exception("a connection could not be returned to its pool")
+        if self.lease.after_return:
+            self.lease.after_return()
+
+        if self._was_interrupted:
+            with suppress(Exception):
+                self._stop_statement()
 
     def outcome(self) -> object:
         """Return the answer of the routine branch_outcome, after the branch has returned its connection."""

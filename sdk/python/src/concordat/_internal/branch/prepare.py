@@ -39,7 +39,8 @@ def _recording_failure(branch: Branch, goal: str) -> Iterator[None]:
         yield
     except Exception as error:
         branch.notice(error)
-        branch.state.unavailable |= error_code(error) in NOT_READY
+        if error_code(error) in NOT_READY:
+            branch.state.unavailable = True
         if branch.state.header.serializable and error_code(error) in READ_ONLY_SESSION:
             branch.refuse_read_only()
         if branch.held and not branch.state.failure and is_disconnection(error):

@@ -9,6 +9,8 @@ from .isolation import Isolation
 class OrdinaryBranch(Branch):
     """It needs none of the agent's routines, and stays open until ``commit``."""
 
+    is_bound_to_thread = True  # as a connection to SQLite is
+
     def commit(self) -> None:
         with self.lock:
             if self.is_open:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..branch.branch import Branch
+from ..branch.concurrently import run_concurrently
 from ..branch.driver import Lease
 from ..branch.factory import new_branch
 from ..branch.isolation import Isolation
@@ -202,8 +203,12 @@ class Request:
     async def vote(self, succeeded: bool) -> bool:
         """End the request, and prepare its branches if it may commit. Return whether all are prepared."""
         self._stop_work(succeeded)
-        if succeeded:
-            await self._prepare()
+        try:
+            if succeeded:
+                await self._prepare()
+        except BaseException:  # an interruption must not leave the locks until the timeout
+            await self.close(commit=False)
+            raise
         return await self._conclude(succeeded)
 
     async def suspend(self, hold: Hold, succeeded: bool) -> tuple[str | None, Tickets, bool]:
@@ -258,12 +263,19 @@ class Request:
     async def _prepare(self) -> None:
         self._check_obstacles()
         await self._prepare_holds()
-        for each in self.schedulers.values():
-            if not self.state.failure:
-                await each.branch.run(prepare, each.branch, each.last_turn())
+        if not self.state.failure:
+            await run_concurrently(self.runtime, self.branches, self._prepare_branch)
 
         # A branch waits for a local transaction of another thread or task, which may have rolled back since.
         self._check_obstacles()
+
+    def _prepare_branch(self, branch: Branch) -> None:
+        if not self.state.failure:
+            prepare(branch, self.schedulers[branch.database].last_turn())
+
+        # The validation of another branch may be waiting for a run that waits for this one (L17).
+        if self.state.failure and self.header.serializable:
+            branch.end(commit=False)
 
     async def _prepare_holds(self) -> None:
         while self.begun_holds and self.state.may_commit():
@@ -316,6 +328,17 @@ class Request:
 
         Return whether no branch is left.
         """
+        try:
+            unfinished = [branch for branch in self.branches if branch.needs_ending(commit)]
+            if len(unfinished) > 1:
+                await run_concurrently(self.runtime, unfinished, lambda branch: branch.end(commit))
+            return await self._close_branches(commit)
+        except BaseException:  # an interruption in one branch must not leak the connections of the others
+            await self._close_branches(commit)
+            raise
+
+    async def _close_branches(self, commit: bool | None) -> bool:
+        """No worker does this: Django and the listeners of a pool expect a connection back on the request's thread."""
         return all([await branch.run(branch.close, commit) for branch in self.branches])
 
     async def run_callbacks(self, committed: bool) -> None:

@@ -1,0 +1,84 @@
+"""Runs a step in several branches at once, so that a request waits only for its slowest database."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import cast
+
+from .. import workers
+from ..runtime import Runtime
+from .branch import Branch
+
+BranchStep = Callable[[Branch], None]
+
+
+async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: BranchStep) -> None:
+    """Wait for the step in every branch, and then raise the first error.
+
+    The step must take the branch's lock, because a cancellation or a repeated signal can end the wait early.
+    """
+    if len(branches) < 2 or any(branch.is_bound_to_thread for branch in branches):
+        for branch in branches:
+            await branch.run(step, branch)
+        return
+
+    waits = [branch.run(step, branch) for branch in branches if not branch.database.blocks]
+    if jobs := [_Job(branch, step) for branch in branches if branch.database.blocks]:
+        waits.append(runtime.block(lambda: _share_with_workers(jobs)))
+
+    if len(waits) == 1:  # all drivers block, and there may be no event loop
+        await waits[0]
+    else:
+        _raise_first(await asyncio.gather(*waits, return_exceptions=True))
+
+
+def _share_with_workers(jobs: list[_Job]) -> None:
+    """This thread starts with the first job, and the free workers with the last."""
+    try:
+        for job in reversed(jobs[1:]):
+            workers.offer(job.run_unless_busy)
+        for job in jobs:
+            job.run()
+    except BaseException:  # from a signal handler, or a timeout of gevent
+        for job in jobs:
+            job.run()
+        raise
+
+    _raise_first([job.error for job in jobs])
+
+
+def _raise_first(errors: Iterable[BaseException | None]) -> None:
+    for error in errors:
+        if error is not None:
+            raise error
+
+
+class _Job:
+    """A step in a branch with a blocking driver. The first thread to reach it runs it, and any other waits."""
+
+    def __init__(self, branch: Branch, step: BranchStep) -> None:
+        self._branch = branch
+        self._step = step
+        self._running = threading.Lock()
+        self._started = False
+        self.error: BaseException | None = None
+
+    def run(self) -> None:
+        with self._running:
+            if self._started:
+                return
+            self._started = True
+
+            try:
+                self._step(self._branch)
+            except BaseException as error:
+                self.error = error
+
+    def run_unless_busy(self) -> None:
+        """Leave a locked branch to the request's thread, which may hold the lock itself, as in an unfinished COPY."""
+        lock = cast("threading.RLock", self._branch.lock)
+        if lock.acquire(blocking=False):
+            lock.release()
+            self.run()

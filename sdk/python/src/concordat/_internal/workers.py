@@ -1,0 +1,78 @@
+"""A bounded pool of threads that has no queue: it accepts work only if a thread is free.
+
+ThreadPoolExecutor would queue the work. It also takes shared locks in Python code, where an exception from a signal
+handler can leave them locked. The worst that such an exception can do here is to lose one thread.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import itertools
+import os
+import threading
+from collections.abc import Callable
+
+MAX_WORKERS = 32  # in each process
+
+
+def offer(function: Callable[[], None]) -> bool:
+    """Start a function on a worker, in a copy of this context, or return False if none is free. It must not raise."""
+    worker = _pool(os.getpid()).take()
+    if worker:
+        worker.give(functools.partial(contextvars.copy_context().run, function))
+    return worker is not None
+
+
+@functools.cache
+def _pool(process: int) -> _Pool:
+    """Threads do not survive a fork, so each process has its own pool."""
+    return _Pool()
+
+
+class _Pool:
+    def __init__(self) -> None:
+        self._idle: list[_Worker] = []
+        self._started = itertools.count()
+
+    def take(self) -> _Worker | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return self._start()
+
+    def _start(self) -> _Worker | None:
+        if next(self._started) >= MAX_WORKERS:
+            return None
+
+        worker = _Worker()
+        try:
+            # An idle worker must not delay the exit. A busy one has a thread that waits for its result.
+            threading.Thread(target=self._serve, args=[worker], name="concordat-worker", daemon=True).start()
+        except RuntimeError:  # the system is out of threads, or the interpreter is shutting down
+            return None
+        return worker
+
+    def _serve(self, worker: _Worker) -> None:
+        while True:
+            worker.run_next()
+            self._idle.append(worker)
+
+
+class _Worker:
+    def __init__(self) -> None:
+        self._function: Callable[[], None] | None = None
+
+        # A plain lock is the cheapest signal, and gevent patches it whenever it patches threads.
+        self._wake_up = threading.Lock()
+        self._wake_up.acquire()
+
+    def give(self, function: Callable[[], None]) -> None:
+        self._function = function
+        self._wake_up.release()
+
+    def run_next(self) -> None:
+        self._wake_up.acquire()
+        function, self._function = self._function, None
+        assert function
+        function()
