@@ -89,7 +89,7 @@ export interface Protocol {
   /** Takes the place of prepare. It sends nothing after the commit, so that no later error can pass for one of the commit. */
   commitOnePhase(): Promise<void>;
   rollBack(): Promise<void>;
-  /** Makes the session fit for the pool's next user, after a prepare, commit or rollback. If it throws, that is closed. */
+  /** Makes the session fit for the pool's next user, after a one-phase commit or a rollback. If it throws, that is closed. */
   cleanUp?(): Promise<void>;
   /** Commits or rolls back after the prepare. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;

@@ -6,6 +6,9 @@ import type { BranchScope } from "./scope.js";
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
 
+/** The pools whose server is MariaDB. */
+const mariadbPools = new WeakSet<object>();
+
 /** The participant of each pool's last branch. A begin that is refused, as during a drain, returns no name for the report. */
 const participants = new WeakMap<object, string>();
 
@@ -60,7 +63,12 @@ class MysqlProtocol implements Protocol {
 
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    if (!databases.get(branch.pool)) databases.set(branch.pool, await branch.step("SELECT DATABASE() LIMIT 1"));
+    if (!databases.get(branch.pool)) {
+      const version = await branch.step("SELECT VERSION() LIMIT 1");
+      if (version.includes("MariaDB")) mariadbPools.add(branch.pool);
+      databases.set(branch.pool, await branch.step("SELECT DATABASE() LIMIT 1"));
+    }
+
     try {
       branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments})`)));
     } catch (error) {
@@ -107,7 +115,7 @@ class MysqlProtocol implements Protocol {
   async prepare(): Promise<void> {
     const { branch } = this;
     branch.mayBePrepared = true;
-    await branch.sql(
+    await this.#end(
       this.#call(`mark_branch(${branch.watchedUntil})`),
       `XA END ${this.#xid}`,
       `XA PREPARE ${this.#xid}`,
@@ -128,7 +136,16 @@ class MysqlProtocol implements Protocol {
   }
 
   async cleanUp(): Promise<void> {
-    await this.branch.sql(this.#call("end_branch()"), this.#call("refuse_session_locks()"));
+    await this.#end();
+  }
+
+  /** Runs the statements and then restores the session, stopping at the first error. MariaDB needs one round trip. */
+  async #end(...first: string[]): Promise<void> {
+    const { branch } = this;
+    const statements = [...first, this.#call("end_branch()"), this.#call("refuse_session_locks()")];
+
+    if (mariadbPools.has(branch.pool)) await branch.sql(`BEGIN NOT ATOMIC ${statements.join("; ")}; END`);
+    else await branch.sql(...statements);
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {

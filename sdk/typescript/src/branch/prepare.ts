@@ -27,7 +27,6 @@ export async function prepare(branch: Branch, watched: boolean, hasChangedState:
   // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
   branch.state = "prepared";
   branch.noteEndOfWork(hasChangedState);
-  await cleanUp(branch);
 }
 
 /** Ends a branch that has nothing to commit, and returns true. With mustPrepare, it ends only one that has not begun. */

@@ -328,8 +328,7 @@ class Branch(ABC):
             if self.is_open:
                 with suppress(Exception):
                     self._abort()
-            if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
-                raise self._second_call(named[1], error) from error
+            self._raise_if_second_call(error)
             self.state.unavailable |= error_code(error) not in CONFLICTS and not isinstance(error, Error)
             if error_code(error) in NO_ROUTINE:
                 advice = (
@@ -392,6 +391,10 @@ class Branch(ABC):
     def defer(self, *statements: str) -> None:
         """Send statements before the next one, and in one round trip if the driver can."""
         self._deferred += statements
+
+    def release_savepoint(self, name: str) -> None:
+        """Give up a savepoint, and keep the work that was done since it was set."""
+        self.defer(f"RELEASE SAVEPOINT {name}")
 
     def flush(self) -> None:
         statements, self._deferred = self._deferred, []
@@ -594,6 +597,10 @@ class Branch(ABC):
 
     def _question(self, routine: str, argument: str) -> str:
         return f"SELECT concordat.{routine}({argument})"
+
+    def _raise_if_second_call(self, error: Exception) -> None:
+        if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
+            raise self._second_call(named[1], error) from error
 
     def _second_call(self, participant: str, cause: Exception) -> Error:
         if self.twin and not self.state.independent:  # no other call is involved, so no advice for those would help

@@ -78,6 +78,9 @@ class MySQLBranch(Branch):
         with super().executing(statement):
             yield
 
+    def release_savepoint(self, name: str) -> None:
+        """Send nothing: a savepoint costs less than a round trip, and the next one of that name replaces it."""
+
     def is_read_only_by_default(self) -> bool:
         with self.fragile():
             return bool(self.query(_READ_ONLY_DEFAULT)[0][0])
@@ -103,7 +106,10 @@ class MySQLBranch(Branch):
 
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
         if not self.database.name:
-            self.database.name = self.query("SELECT DATABASE() LIMIT 1")[0][0] or ""
+            name, version = self.query("SELECT DATABASE(), VERSION() LIMIT 1")[0]
+            self.database.is_mariadb = "MariaDB" in version
+            self.database.name = name or ""
+
         receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
@@ -140,23 +146,37 @@ class MySQLBranch(Branch):
                 self.query(self._call("hold_branch()"))
 
     def send_prepare(self) -> None:
-        self._deferred.clear()  # they only release savepoints
+        self._deferred.clear()  # they only set savepoints
         if self.is_prepared_even_if_only_read or not self._only_read():
-            self.query(self._call(f"mark_branch({self.watched_until})"))
-            self.query(f"XA END {self._xid}")
-            self.receipt = f"{self._participant}={self.name}"
-            self.query(f"XA PREPARE {self._xid}")
-            self.is_open = False
-            with self.fragile():
-                self.query(self._call("end_branch()"))
+            self._prepare()
         else:
             self._abort()
-
-        self._refuse_session_locks()
+            self._refuse_session_locks()
         self._succeeded = True
 
+    def _prepare(self) -> None:
+        """Prepare and restore the session, stopping at the first error. MariaDB needs one round trip."""
+        statements = [
+            self._call(f"mark_branch({self.watched_until})"),
+            f"XA END {self._xid}",
+            f"XA PREPARE {self._xid}",
+            self._call("end_branch()"),
+        ]
+        if not self.lease.borrowed:
+            statements.append(self._call("refuse_session_locks()"))
+        if self.database.is_mariadb:
+            statements = [f"BEGIN NOT ATOMIC {'; '.join(statements)}; END"]
+
+        self.receipt = f"{self._participant}={self.name}"
+        try:
+            self._batch(*statements)
+        except Exception as error:
+            self._raise_if_second_call(error)
+            raise
+        self.is_open = False
+
     def send_one_phase_commit(self) -> None:
-        self._deferred.clear()  # they only release savepoints
+        self._deferred.clear()  # they only set savepoints
         if self._only_read():
             self.send_prepare()  # which ends it without a prepare
             return
@@ -200,7 +220,7 @@ class MySQLBranch(Branch):
 
     def _end_prepared(self, verb: str) -> None:
         # Python's drivers turn autocommit off by default, and MariaDB then refuses with error 1400.
-        had_autocommit = self.query("SELECT @@autocommit LIMIT 1")[0][0]
+        had_autocommit = self._has_autocommit()
         if not had_autocommit:
             self.query("SET autocommit = 1")
         try:
@@ -208,3 +228,9 @@ class MySQLBranch(Branch):
         finally:
             if not had_autocommit:
                 self.query("SET autocommit = 0")
+
+    def _has_autocommit(self) -> bool:
+        """Return the session's mode. Most drivers know it from the server's last response."""
+        if get_autocommit := getattr(self.lease.driver, "get_autocommit", None):
+            return bool(get_autocommit())
+        return bool(self.query("SELECT @@autocommit LIMIT 1")[0][0])

@@ -37,6 +37,7 @@ class Database:
 
         # What its branches remember for each other.
         self.name = ""  # of the database, if the routines are named after it
+        self.is_mariadb = False  # known once the name is
         # A restart or failover makes a receipt outdated, but also ends the driver's connection, which is its key.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self.reported_participant = participant or ""

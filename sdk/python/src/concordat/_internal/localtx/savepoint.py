@@ -43,7 +43,7 @@ class Savepoints:
         with self._branch.lock:
             self._close_savepoints(transaction, index, rolled_back=False)
             if self.has_savepoints(transaction):
-                self._branch.defer(f"RELEASE SAVEPOINT concordat_{index + 1}")
+                self._branch.release_savepoint(f"concordat_{index + 1}")
 
     def roll_back_to(self, transaction: LocalTransaction, index: int) -> None:
         with self._branch.lock:
@@ -164,7 +164,7 @@ class Savepoints:
         self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
 
     def suspend(self, transaction: LocalTransaction) -> None:
-        self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        self._branch.release_savepoint("concordat_0")
         self._settings.suspend(transaction)
         self.current = None
 
@@ -203,7 +203,7 @@ class Savepoints:
             self._shared.keep_open()
             return
         if self._needs_savepoint(transaction):
-            self._branch.defer("RELEASE SAVEPOINT concordat_0")
+            self._branch.release_savepoint("concordat_0")
         self._settings.restore(transaction)
 
     def _roll_back(self, transaction: LocalTransaction) -> None:
@@ -214,7 +214,7 @@ class Savepoints:
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
         self._branch.rolled_back_locking_read |= only_locked
         self._undo(transaction, 0)
-        self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        self._branch.release_savepoint("concordat_0")
         if transaction.shares_savepoint:
             self._shared.check_rollback(self._branch)
 

@@ -534,7 +534,7 @@ public final class Branch {
             if (begun && !finished) {
                 dialect.rollback();
                 rolledBack = true;
-                dialect.freeSessionLocks();
+                dialect.restoreSession();
             }
             inspectEndedBranch();
             if (connection.getAutoCommit() != initialAutoCommit) {

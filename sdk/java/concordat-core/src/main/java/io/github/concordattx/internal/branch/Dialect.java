@@ -162,7 +162,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Ends a branch that needs no prepare. */
     abstract void endRead() throws SQLException;
 
-    /** Follows a successful {@link #commitOnePhase}, and undoes what the begin has done to the session. */
+    /**
+     * Undoes what the begin has done to the session, after {@link #commitOnePhase} or {@link #rollback}. It frees any
+     * session lock that the application has left, and reports that as an error.
+     */
     void restoreSession() throws SQLException {}
 
     /** Ends a running branch. That always takes a round trip, as {@link OnePhase} requires. */
@@ -170,9 +173,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     /** Commits or rolls back the prepared branch. */
     abstract void settle(boolean commit) throws SQLException;
-
-    /** Frees the session's locks after the branch has ended. It may fail to report that there were some. */
-    void freeSessionLocks() throws SQLException {}
 
     /** Returns the query for the outcome of the prepared branch, or null. The argument is that of {@link #prepare}. */
     String outcomeQuery(long watchedUntil) {

@@ -8,6 +8,7 @@ import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
 
@@ -108,10 +109,7 @@ final class Mysql extends Dialect {
 
     @Override
     void prepare(long watchedUntil) throws SQLException {
-        run(call("mark_branch", watchedUntil));
-        run("XA END " + xid());
-        run("XA PREPARE " + xid());
-        restoreSession();
+        end(call("mark_branch", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
     }
 
     @Override
@@ -136,11 +134,30 @@ final class Mysql extends Dialect {
     @Override
     void endRead() throws SQLException {
         rollback();
+        restoreSession();
     }
 
     @Override
     void restoreSession() throws SQLException {
-        run(call("end_branch", ""));
+        end();
+    }
+
+    /** Runs the statements and then restores the session, stopping at the first error. MariaDB needs one round trip. */
+    private void end(String... first) throws SQLException {
+        List<String> statements = new ArrayList<>(List.of(first));
+        statements.add(call("end_branch", ""));
+        if (!borrowed) {
+            statements.add(call("refuse_session_locks", ""));
+        }
+
+        // MySQL's driver reports the product name MySQL for both servers.
+        if (connection.getMetaData().getDatabaseProductVersion().contains("MariaDB")) {
+            run("BEGIN NOT ATOMIC " + String.join("; ", statements) + "; END");
+        } else {
+            for (String statement : statements) {
+                run(statement);
+            }
+        }
     }
 
     @Override
@@ -153,19 +170,11 @@ final class Mysql extends Dialect {
             }
             run("XA ROLLBACK " + xid());
         }
-        restoreSession();
     }
 
     @Override
     void settle(boolean commit) throws SQLException {
         run((commit ? "XA COMMIT " : "XA ROLLBACK ") + xid());
-    }
-
-    @Override
-    void freeSessionLocks() throws SQLException {
-        if (!borrowed) {
-            run(call("refuse_session_locks", ""));
-        }
     }
 
     /** A begin that is refused, as during a drain, returns no name. */

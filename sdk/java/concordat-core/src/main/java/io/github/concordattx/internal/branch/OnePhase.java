@@ -49,7 +49,6 @@ public final class OnePhase {
 
         dialect.endRead();
         branch.finished = true;
-        dialect.freeSessionLocks();
         return true;
     }
 
@@ -80,7 +79,6 @@ public final class OnePhase {
     private static void cleanUp(Branch branch) {
         try {
             branch.dialect().restoreSession();
-            branch.dialect().freeSessionLocks();
             branch.close();
         } catch (SQLException | RuntimeException e) {
             WARNINGS.log(

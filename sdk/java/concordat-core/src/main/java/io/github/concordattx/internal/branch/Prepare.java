@@ -40,6 +40,5 @@ public final class Prepare {
             dialect.endRead();
         }
         branch.finished = true;
-        dialect.freeSessionLocks();
     }
 }
