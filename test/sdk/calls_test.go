@@ -51,6 +51,21 @@ var secondCallCases = []Case{
 		y.Is(102)
 		z.Is(103)
 	}},
+	{Name: "L3/an independent call that an ordinary one has overlooked fails at its prepare", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		x, y, run := c.Row("b"), c.Row("b"), c.NewRun()
+		readerRuns, writerRuns := c.Event("the reader has its branch"), c.Event("the writer has its branch")
+		awaitReader := c.Go(func() { run.Call(independent, x.Read(), c.Then(readerRuns.Set), c.Then(writerRuns.Wait)).OK() })
+		readerRuns.Wait()
+
+		// The reader takes the lock of the run's independent branches with it when it ends.
+		ordinaryCall := c.Then(func() {
+			writerRuns.Set()
+			awaitReader()
+			run.Call(x.Add(1)).OK()
+		})
+		run.Call(independent, y.Add(1), ordinaryCall).Answers(409, "failed second-call "+c.B.Participants[0])
+		run.Release()
+	}},
 	{Name: "L3/an independent route needs no code in its handler", Run: func(c *C) {
 		x, y, z := c.Row("b"), c.Row("b"), c.Row("b")
 		route := c.App.URL + "/independent"

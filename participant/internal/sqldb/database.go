@@ -80,10 +80,11 @@ type Marker struct {
 // HoldEnder is an optional interface for an ApplicationDatabase that can end the sessions of lost holds (A9). The
 // Server never calls its methods concurrently.
 type HoldEnder interface {
-	// LongRunning returns the receipt.RunTag of each application branch that has been running for about half a second
+	// LongRunning returns the receipt.RunTag of each held branch that has been running for about half a second
 	// and is not prepared. It may return other tags too. While the database is busy, the Server calls it twice a second.
 	LongRunning(ctx context.Context) (tags []uint32, err error)
-	// EndRuns ends the sessions that run a branch of one of the runs, each ID:RUN, and returns their ids.
+	// EndRuns ends the sessions that hold a branch of one of the runs, each ID:RUN, and returns their ids. It may miss
+	// a branch that the last LongRunning has not reported.
 	EndRuns(ctx context.Context, runs []string) (sessions []uint64, err error)
 }
 

@@ -26,11 +26,14 @@
 -- For the database bank, 'concordat database setup' installs the procedures in the database concordat_bank.
 -- The procedures run with their caller's privileges, except concordat_next_variable in MySQL. They use the tables
 -- concordat_owner and concordat_marker, and read the server's uptime and the names of the session's user variables.
--- They keep the state of a branch in the user variables @concordat_*.
+-- They keep the state of a branch in the user variables @concordat_*, most of which keep their values after it ends.
 --
 -- This file has the code that MariaDB and MySQL share. What differs is in routines_mariadb.sql and routines_mysql.sql:
 -- two procedures, and a few blocks. Setup puts the block NAME, from here or there, in the place of the line "INCLUDE NAME;",
 -- because a CALL would cost every branch some time. 'concordat database setup --print-sql' shows the result, which is plain SQL.
+--
+-- In a procedure, each assignment of a SET runs as a separate statement. Code that every branch runs therefore assigns
+-- several variables with one SELECT ... INTO.
 --
 -- "LIMIT 1" and "AND NO CHAIN NO RELEASE" override the session's sql_select_limit and completion_type.
 
@@ -63,28 +66,70 @@ BEGIN
   END WHILE;
 END//
 
+-- Fails if the run of a prepared independent branch also has an ordinary branch. User-level locks cannot be shared, so an
+-- ordinary branch may have overlooked an independent one that had neither the lock nor a marker yet. This second check
+-- ensures that if both write, at least one sees the other. It needs a dirty read, and so cannot run inside the branch.
+CREATE PROCEDURE concordat_check_independent(run VARBINARY(64))
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE other_is_running BOOLEAN DEFAULT NOT IS_FREE_LOCK(CONCAT(@concordat_run_locks, 0));
+  DECLARE other_markers INT;
+  DECLARE saved_table_wait INT UNSIGNED DEFAULT @@lock_wait_timeout;
+  DECLARE problem VARBINARY(255);
+
+  SET @concordat_run_to_check = NULL;
+  SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION
+    BEGIN
+      ROLLBACK AND NO CHAIN NO RELEASE;
+      SET SESSION lock_wait_timeout = saved_table_wait;
+      RESIGNAL;
+    END;
+
+    -- Maintenance that has locked the table may be waiting for this very branch.
+    SET SESSION lock_wait_timeout = 1;
+    SELECT COUNT(*) INTO other_markers FROM concordat_marker
+      WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT independent LIMIT 1;
+    COMMIT AND NO CHAIN NO RELEASE;
+    SET SESSION lock_wait_timeout = saved_table_wait;
+  END;
+
+  IF other_is_running OR other_markers THEN
+    INCLUDE refuse_second_call;
+  END IF;
+END//
+
+-- Libraries read the participant's name from this message.
+refuse_second_call: BEGIN
+  SET problem = CONCAT('concordat: second call to participant ', @concordat_participant, ': use a hold, or declare the calls independent');
+  INCLUDE shorten_problem;
+  SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
+END//
+
 -- Releases the user-level locks of the session's branch, and restores the settings that the branch has changed.
--- It does nothing if the session has no branch.
+-- It does nothing if the session has no branch. If it fails after XA PREPARE, the branch must not commit.
 CREATE PROCEDURE concordat_end_branch()
 SQL SECURITY INVOKER
 BEGIN
-  IF @concordat_lock IS NOT NULL THEN
-    DO RELEASE_LOCK(@concordat_lock), RELEASE_LOCK(@concordat_session_lock);
-    IF @concordat_branch IS NOT NULL THEN
-      DO RELEASE_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3)), RELEASE_LOCK(@concordat_deadline_lock),
-        RELEASE_LOCK(@concordat_start_lock), RELEASE_LOCK(@concordat_tag_lock_1), RELEASE_LOCK(@concordat_tag_lock_2);
+  IF @concordat_session_lock IS NOT NULL THEN
+    -- After a failed begin the branch may have no name, and MySQL does not accept NULL as that of a lock.
+    DO RELEASE_LOCK(CONCAT(@concordat_run_locks, @concordat_independent)), RELEASE_LOCK(@concordat_session_lock),
+      RELEASE_LOCK(@concordat_deadline_lock), @concordat_branch IS NULL OR RELEASE_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3));
+
+    IF @concordat_hold_lock IS NOT NULL THEN
+      DO RELEASE_LOCK(@concordat_hold_lock), RELEASE_LOCK(@concordat_tag_lock_1), RELEASE_LOCK(@concordat_tag_lock_2),
+        RELEASE_LOCK(@concordat_hash_lock);
+      CALL concordat_copy_variables('forget');
+      SET @concordat_hold_lock = NULL;
     END IF;
 
     INCLUDE restore_session;
+    SELECT NULL, NULL, NULL INTO @concordat_session_lock, @concordat_branch, @concordat_row_wait FROM DUAL LIMIT 1;
 
-    -- Leave nothing for the next user of a pooled connection.
-    IF @concordat_held THEN
-      CALL concordat_copy_variables('forget');
-      SET @concordat_held = NULL;
+    IF @concordat_run_to_check IS NOT NULL THEN
+      CALL concordat_check_independent(@concordat_run_to_check);
     END IF;
-    SET @concordat_lock = NULL, @concordat_branch = NULL, @concordat_participant = NULL, @concordat_independent = NULL,
-      @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_admitted = NULL, @concordat_session_lock = NULL,
-      @concordat_start_lock = NULL, @concordat_tag_lock_1 = NULL, @concordat_tag_lock_2 = NULL;
   END IF;
 END//
 
@@ -103,9 +148,9 @@ END//
 --
 --   1. It checks the arguments.
 --   2. It limits how long the branch can wait, and keep others waiting.
---   3. It looks for another branch of the run, whose writes this one would not see. Only independent branches may coexist.
---   4. It finds the participant, and checks that the database takes branches.
---   5. It names the branch, and takes the locks by which others find its session.
+--   3. It takes the locks by which a drain and the run's other branches find it.
+--   4. It finds the participant, names the branch, and checks that the database takes branches.
+--   5. It fails if the run has another branch, whose writes this one would not see. Only independent branches may coexist.
 --
 -- named is the participant, or NULL if the database has only one. version is that of the schema for which the library
 -- was made. Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half names the XA transaction.
@@ -117,17 +162,7 @@ BEGIN
   DECLARE oldest_library INT DEFAULT 1;
   DECLARE application VARBINARY(256) DEFAULT SUBSTRING(DATABASE(), LENGTH('concordat_') + 1);
   DECLARE problem VARBINARY(255);
-
-  -- A running branch holds a slot: the user-level lock whose name is this prefix and a number.
-  -- An ordinary branch holds slot 0. An independent one holds one of the slots 1 to 64.
-  DECLARE slots VARBINARY(60) DEFAULT CONCAT('concordat:', LEFT(SHA2(CONCAT(application, '/', run), 256), 32), ':');
-  DECLARE slot INT DEFAULT IF(is_independent, 1, 0);
-  DECLARE other_is_running, other_markers INT;
-
-  -- From the participant's row in concordat_owner.
-  DECLARE participants_found, is_closed INT;
-  DECLARE participant_name, branch_owner VARBINARY(64);
-  DECLARE admitted_instance VARBINARY(128);
+  DECLARE other_is_running, other_markers, participants_found, is_closed INT;
 
   -- Step 1: the arguments.
   IF (version BETWEEN oldest_library AND schema_version) IS NOT TRUE THEN
@@ -136,17 +171,25 @@ BEGIN
     SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
   END IF;
 
-  -- The agent would not recognize a malformed name, and so would never finish the branch.
-  IF (run REGEXP '\\A(?![.]+:)[A-Za-z0-9._-]{1,48}:[A-Za-z0-9]{8,15}\\z'
+  IF (run IS NOT NULL
       AND timeout_ms BETWEEN 1 AND 60000
       AND lock_timeout_ms BETWEEN 1 AND 60000
-      AND is_independent IS NOT NULL) IS NOT TRUE THEN
+      AND is_independent IN (0, 1)) IS NOT TRUE THEN
     SIGNAL SQLSTATE '22023'
       SET MESSAGE_TEXT = 'concordat: concordat_begin_branch takes ID:RUN, two timeouts of 1 to 60000 ms, a boolean, and a participant or NULL';
   END IF;
 
+  -- Two slow steps run only when a session first uses this database. The agent would not recognize a malformed name, and
+  -- so would never finish the branch. Libraries check every name themselves.
+  IF NOT (LEFT(@concordat_instance, 8) <=> LEFT(SHA2(application, 256), 8)) THEN
+    IF run NOT REGEXP '\\A(?![.]+:)[A-Za-z0-9._-]{1,48}:[A-Za-z0-9]{8,15}\\z' THEN
+      SIGNAL SQLSTATE '22023' SET MESSAGE_TEXT = 'concordat: the first argument of concordat_begin_branch must have the form ID:RUN';
+    END IF;
+    CALL concordat_find_instance(application);
+  END IF;
+
   -- Only a dirty read sees the markers of prepared branches. This statement also fails if the application has a
-  -- transaction open, which START TRANSACTION would commit. It precedes the handler, which would roll that back.
+  -- transaction open, which step 4 would commit. It precedes the handler, which would roll that back.
   SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
   BEGIN
     -- After an error, the session keeps no transaction, no lock and no changed setting.
@@ -158,117 +201,80 @@ BEGIN
     END;
 
     -- The last user of a pooled connection may have left its branch unfinished.
-    IF @concordat_lock IS NOT NULL THEN
+    IF @concordat_session_lock IS NOT NULL THEN
+      SET @concordat_run_to_check = NULL;
       CALL concordat_end_branch();
       SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
     END IF;
-    SET @concordat_lock = CONCAT(slots, slot), @concordat_session_lock = CONCAT_WS(':', 'concordat', CRC32(application), CONNECTION_ID());
+
+    -- Another session cannot read this one's variables, but it can ask who holds a user-level lock. The names of four locks
+    -- carry what others must know about a running branch. DATABASE is the CRC32 of its name, and times are in fifths of a second.
+    --
+    --   concordat:HASH:KIND                   The run has a running branch that is ordinary (0) or independent (1).
+    --   concordat:DATABASE:SESSION            The session has a running branch.
+    --   concordat:DATABASE:SESSION:DEADLINE   The agent ends the session after the deadline.
+    --   OWNER:TIMEOUT:NONCE                   A library finds the session, to end a statement that its driver has abandoned.
+    SELECT CONCAT('concordat:', LEFT(SHA2(CONCAT(application, '/', run), 256), 32), ':'),
+        CONCAT_WS(':', 'concordat', CRC32(application), CONNECTION_ID()),
+        CONCAT_WS(':', 'concordat', CRC32(application), CONNECTION_ID(),
+          (TIMESTAMPDIFF(MICROSECOND, '2000-01-01', UTC_TIMESTAMP(3)) + timeout_ms * 1000) DIV 200000),
+        UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND,
+        is_independent
+      INTO @concordat_run_locks, @concordat_session_lock, @concordat_deadline_lock, @concordat_deadline, @concordat_independent
+      FROM DUAL LIMIT 1;
 
     -- Step 2: the session's timeouts, which free the locks of a stuck application even while no agent runs. They also
-    -- limit the reads below, which wait while maintenance has locked a table.
+    -- limit the query below, which waits while maintenance has locked a table.
     INCLUDE adjust_session;
-    START TRANSACTION READ ONLY;
 
-    -- Step 3: other branches of the run. A running one holds a slot, and a prepared one has a marker. A branch writes
-    -- its marker before it releases its slot, so none is missed if the slots are checked first.
-    --
-    -- Take a slot. An independent branch takes the first that is free.
-    SET other_is_running = NOT GET_LOCK(@concordat_lock, 0);
-    WHILE other_is_running AND slot BETWEEN 1 AND 63 DO
-      SET slot = slot + 1, @concordat_lock = CONCAT(slots, slot), other_is_running = NOT GET_LOCK(@concordat_lock, 0);
-    END WHILE;
-
-    -- Check the slots of the other kind of branch.
-    IF is_independent THEN
-      SET other_is_running = other_is_running OR IS_USED_LOCK(CONCAT(slots, 0)) IS NOT NULL;
-    ELSE
-      -- User-level locks cannot be shared or listed. A loop would add some 200 statements to every branch.
-      SET other_is_running = other_is_running OR COALESCE(
-        IS_USED_LOCK(CONCAT(slots, 1)), IS_USED_LOCK(CONCAT(slots, 2)), IS_USED_LOCK(CONCAT(slots, 3)), IS_USED_LOCK(CONCAT(slots, 4)),
-        IS_USED_LOCK(CONCAT(slots, 5)), IS_USED_LOCK(CONCAT(slots, 6)), IS_USED_LOCK(CONCAT(slots, 7)), IS_USED_LOCK(CONCAT(slots, 8)),
-        IS_USED_LOCK(CONCAT(slots, 9)), IS_USED_LOCK(CONCAT(slots, 10)), IS_USED_LOCK(CONCAT(slots, 11)), IS_USED_LOCK(CONCAT(slots, 12)),
-        IS_USED_LOCK(CONCAT(slots, 13)), IS_USED_LOCK(CONCAT(slots, 14)), IS_USED_LOCK(CONCAT(slots, 15)), IS_USED_LOCK(CONCAT(slots, 16)),
-        IS_USED_LOCK(CONCAT(slots, 17)), IS_USED_LOCK(CONCAT(slots, 18)), IS_USED_LOCK(CONCAT(slots, 19)), IS_USED_LOCK(CONCAT(slots, 20)),
-        IS_USED_LOCK(CONCAT(slots, 21)), IS_USED_LOCK(CONCAT(slots, 22)), IS_USED_LOCK(CONCAT(slots, 23)), IS_USED_LOCK(CONCAT(slots, 24)),
-        IS_USED_LOCK(CONCAT(slots, 25)), IS_USED_LOCK(CONCAT(slots, 26)), IS_USED_LOCK(CONCAT(slots, 27)), IS_USED_LOCK(CONCAT(slots, 28)),
-        IS_USED_LOCK(CONCAT(slots, 29)), IS_USED_LOCK(CONCAT(slots, 30)), IS_USED_LOCK(CONCAT(slots, 31)), IS_USED_LOCK(CONCAT(slots, 32)),
-        IS_USED_LOCK(CONCAT(slots, 33)), IS_USED_LOCK(CONCAT(slots, 34)), IS_USED_LOCK(CONCAT(slots, 35)), IS_USED_LOCK(CONCAT(slots, 36)),
-        IS_USED_LOCK(CONCAT(slots, 37)), IS_USED_LOCK(CONCAT(slots, 38)), IS_USED_LOCK(CONCAT(slots, 39)), IS_USED_LOCK(CONCAT(slots, 40)),
-        IS_USED_LOCK(CONCAT(slots, 41)), IS_USED_LOCK(CONCAT(slots, 42)), IS_USED_LOCK(CONCAT(slots, 43)), IS_USED_LOCK(CONCAT(slots, 44)),
-        IS_USED_LOCK(CONCAT(slots, 45)), IS_USED_LOCK(CONCAT(slots, 46)), IS_USED_LOCK(CONCAT(slots, 47)), IS_USED_LOCK(CONCAT(slots, 48)),
-        IS_USED_LOCK(CONCAT(slots, 49)), IS_USED_LOCK(CONCAT(slots, 50)), IS_USED_LOCK(CONCAT(slots, 51)), IS_USED_LOCK(CONCAT(slots, 52)),
-        IS_USED_LOCK(CONCAT(slots, 53)), IS_USED_LOCK(CONCAT(slots, 54)), IS_USED_LOCK(CONCAT(slots, 55)), IS_USED_LOCK(CONCAT(slots, 56)),
-        IS_USED_LOCK(CONCAT(slots, 57)), IS_USED_LOCK(CONCAT(slots, 58)), IS_USED_LOCK(CONCAT(slots, 59)), IS_USED_LOCK(CONCAT(slots, 60)),
-        IS_USED_LOCK(CONCAT(slots, 61)), IS_USED_LOCK(CONCAT(slots, 62)), IS_USED_LOCK(CONCAT(slots, 63)), IS_USED_LOCK(CONCAT(slots, 64))
-      ) IS NOT NULL;
-    END IF;
-
-    -- The range holds the names that begin with "ID:RUN:", because ";" is the character after ":".
-    SELECT COUNT(*) INTO other_markers FROM concordat_marker
-      WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent) LIMIT 1;
-
-    -- Step 4: 'concordat database drain' takes its lock, and then waits for the sessions that hold theirs. The order here
+    -- Step 3: 'concordat database drain' takes its lock, and then waits for the sessions that hold theirs. The order here
     -- is the opposite, so that at least one of the two sees the other.
     IF (GET_LOCK(@concordat_session_lock, 0) AND IS_FREE_LOCK(CONCAT_WS(':', 'concordat', CRC32(application), 'drain'))) IS NOT TRUE THEN
       SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1020,
         MESSAGE_TEXT = 'concordat: the database is being drained for maintenance, and takes no new branches for some seconds: retry';
     END IF;
 
-    -- The participant. The agent has recorded which instance of the database the cluster has admitted. Another
+    -- A running branch of the run holds a lock, and a prepared one has a marker. A branch writes its marker before it
+    -- releases its lock, so the locks are checked first. An independent branch continues even if another has their lock.
+    IF is_independent THEN
+      DO GET_LOCK(CONCAT(@concordat_run_locks, 1), 0);
+      SET other_is_running = NOT IS_FREE_LOCK(CONCAT(@concordat_run_locks, 0));
+    ELSE
+      SET other_is_running = NOT (GET_LOCK(CONCAT(@concordat_run_locks, 0), 0) AND IS_FREE_LOCK(CONCAT(@concordat_run_locks, 1)));
+    END IF;
+
+    -- Step 4: the participant. The agent has recorded which instance of the database the cluster has admitted. Another
     -- one may lack committed transactions. But it may be a read replica, so a branch can begin there, and only
     -- the block check_branch refuses it.
-    CALL concordat_find_instance(application);
-    SELECT COUNT(*), MIN(participant), MIN(owner), MAX(closed <=> @concordat_instance), MIN(instance)
-      INTO participants_found, participant_name, branch_owner, is_closed, admitted_instance
+    --
+    -- The subquery counts the markers that begin with "ID:RUN:", because ";" is the character after ":".
+    SELECT COUNT(*), MIN(participant), MIN(instance), MAX(closed <=> @concordat_instance),
+        CONCAT(run, ':', MIN(NULLIF(owner, '')), ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12)),
+        (SELECT COUNT(*) FROM concordat_marker
+          WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent))
+      INTO participants_found, @concordat_participant, @concordat_admitted, is_closed, @concordat_branch, other_markers
       FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
 
-    IF participants_found <> 1 OR branch_owner = '' OR is_closed THEN
+    IF participants_found <> 1 OR @concordat_branch IS NULL OR is_closed THEN
       SET problem = LEFT(CONCAT('concordat: ', CASE
         WHEN participants_found > 1 THEN 'this database has several participants: name one of those in the table concordat_owner'
         WHEN participants_found = 0 THEN CONCAT('no agent serves this database: start the agent', COALESCE(CONCAT(' of ', named), ''))
         WHEN is_closed THEN 'this server is closed by concordat database remove or drain --keep-closed; concordat database setup reopens it'
-        ELSE CONCAT(participant_name, ' is not registered, or the cluster has not admitted it yet: run concordat doctor')
+        ELSE CONCAT(@concordat_participant, ' is not registered, or the cluster has not admitted it yet: run concordat doctor')
         END), 255);
       INCLUDE shorten_problem;
       SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
     END IF;
 
-    -- Now that the participant is known, refuse what step 3 has found. A marker does not count on a replica: it is
-    -- that of a branch on the primary, whose writes a reader does not expect to see.
-    IF other_is_running IS NOT FALSE OR (other_markers AND admitted_instance = @concordat_instance) THEN
-      SET problem = CONCAT('concordat: second call to participant ', participant_name, ': ',
-        IF(slot = 64, 'the run has 64 independent calls in progress', 'use a hold, or declare the calls independent'));
-      INCLUDE shorten_problem;
-      SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
+    -- Step 5: other branches of the run. A marker does not count on a replica: it is that of a branch on the primary,
+    -- whose writes a reader does not expect to see.
+    IF other_is_running IS NOT FALSE OR (other_markers AND @concordat_admitted = @concordat_instance) THEN
+      INCLUDE refuse_second_call;
     END IF;
 
-    -- Step 5: the branch's name and locks. These variables are for concordat_mark_branch.
-    SET @concordat_participant = participant_name,
-      @concordat_admitted = admitted_instance,
-      @concordat_independent = is_independent,
-      @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND,
-      @concordat_branch = CONCAT(run, ':', branch_owner, ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12));
-
-    -- Another session cannot read these variables, but it can ask who holds a lock. So the names of locks carry what
-    -- the agent must know about a running branch. Times are in fifths of a second, and DATABASE is the CRC32 of its name.
-    --
-    --   concordat:DATABASE:SESSION               The session has a running branch. Step 4 has taken this lock.
-    --   concordat:DATABASE:SESSION:DEADLINE      The agent ends the session after the deadline.
-    --   concordat:DATABASE:SESSION:sSTART        When the branch began.
-    --   concordat:DATABASE:SESSION:sSTART:1XX    Two tags, each with one byte of the run's hash. With them and the
-    --   concordat:DATABASE:SESSION:sSTART:2XX    start, the agent can ask the cluster whether the run has ended.
-    --   OWNER:TIMEOUT:NONCE                      A library finds the session, to end a statement that its driver has abandoned.
-    SET @concordat_deadline_lock = CONCAT(@concordat_session_lock, ':',
-      TIMESTAMPDIFF(MICROSECOND, '2000-01-01', @concordat_deadline) DIV 200000);
-    SET @concordat_start_lock = CONCAT(@concordat_session_lock, ':s',
-      TIMESTAMPDIFF(MICROSECOND, '2000-01-01', UTC_TIMESTAMP(3)) DIV 200000);
-    SET @concordat_tag_lock_1 = CONCAT(@concordat_start_lock, ':1', SUBSTRING(SHA2(run, 256), 1, 2)),
-      @concordat_tag_lock_2 = CONCAT(@concordat_start_lock, ':2', SUBSTRING(SHA2(run, 256), 3, 2));
-    DO GET_LOCK(@concordat_deadline_lock, 0), GET_LOCK(@concordat_tag_lock_1, 0), GET_LOCK(@concordat_tag_lock_2, 0),
-      GET_LOCK(@concordat_start_lock, 0), GET_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3), 0);
-
-    SELECT CONVERT(CONCAT(participant_name, '=', @concordat_branch) USING ascii) AS receipt LIMIT 1;
+    DO GET_LOCK(@concordat_deadline_lock, 0), GET_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3), 0);
+    SELECT CONVERT(CONCAT(@concordat_participant, '=', @concordat_branch) USING ascii) AS receipt LIMIT 1;
   END;
 END//
 
@@ -279,13 +285,27 @@ END//
 CREATE PROCEDURE concordat_hold_branch()
 SQL SECURITY INVOKER
 BEGIN
+  DECLARE run_hash VARBINARY(64) DEFAULT SHA2(SUBSTRING_INDEX(@concordat_branch, ':', 2), 256);
   DECLARE unused INT;
+
   SELECT COUNT(*) INTO unused FROM concordat_marker WHERE branch IS NULL LIMIT 1;
 
   -- A branch that starts again for a new snapshot has saved its variables already.
-  IF @concordat_held IS NULL THEN
+  IF @concordat_hold_lock IS NULL THEN
     CALL concordat_copy_variables('save');
-    SET @concordat_held = TRUE;
+
+    -- Four more locks let the agent end a hold that its run has left behind. The agent looks for the first, so that is taken last.
+    --
+    --   concordat:DATABASE:SESSION:sSTART        When the hold began.
+    --   concordat:DATABASE:SESSION:sSTART:1XX    The first two bytes of the run's hash, with which the agent asks
+    --   concordat:DATABASE:SESSION:sSTART:2XX    the cluster for runs that have ended.
+    --   concordat:DATABASE:SESSION:sSTART:HASH   Eight bytes, which tell whether the session belongs to such a run.
+    SET @concordat_hold_lock = CONCAT(@concordat_session_lock, ':s', TIMESTAMPDIFF(MICROSECOND, '2000-01-01', UTC_TIMESTAMP(3)) DIV 200000);
+    SET @concordat_tag_lock_1 = CONCAT(@concordat_hold_lock, ':1', SUBSTRING(run_hash, 1, 2)),
+      @concordat_tag_lock_2 = CONCAT(@concordat_hold_lock, ':2', SUBSTRING(run_hash, 3, 2)),
+      @concordat_hash_lock = CONCAT(@concordat_hold_lock, ':', LEFT(run_hash, 16));
+    DO GET_LOCK(@concordat_tag_lock_1, 0), GET_LOCK(@concordat_tag_lock_2, 0), GET_LOCK(@concordat_hash_lock, 0),
+      GET_LOCK(@concordat_hold_lock, 0);
   END IF;
 END//
 
@@ -294,7 +314,7 @@ END//
 CREATE PROCEDURE concordat_end_call()
 SQL SECURITY INVOKER
 BEGIN
-  IF @concordat_held THEN
+  IF @concordat_hold_lock IS NOT NULL THEN
     CALL concordat_copy_variables('restore');
   END IF;
 END//
@@ -345,6 +365,11 @@ BEGIN
 
   INCLUDE check_branch;
   INCLUDE insert_marker;
+
+  -- An independent branch without the lock has been invisible until now: see concordat_check_independent.
+  IF @concordat_independent AND NOT (IS_USED_LOCK(CONCAT(@concordat_run_locks, 1)) <=> CONNECTION_ID()) THEN
+    SET @concordat_run_to_check = SUBSTRING_INDEX(@concordat_branch, ':', 2);
+  END IF;
 END//
 
 -- Precedes XA END and XA COMMIT ... ONE PHASE in the only branch of a run. It makes the checks of concordat_mark_branch,

@@ -12,7 +12,7 @@ END//
 
 -- Sets @concordat_instance to the name of this instance of the database: DATABASE/START.SERVER. The start has only
 -- seconds, so a hash of settings that cannot change while the server runs tells apart those that started together.
--- Reading the status is slow, and no session outlives its server. So this one variable stays after the branch.
+-- Reading the status is slow, and no session outlives its server, so later calls reuse the value.
 CREATE PROCEDURE concordat_find_instance(application VARBINARY(256))
 SQL SECURITY INVOKER
 BEGIN
@@ -31,14 +31,12 @@ adjust_session: BEGIN
   DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
   DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, 0); -- with 0, a statement does not wait
 
-  SET @concordat_row_wait = @@innodb_lock_wait_timeout,
-    @concordat_table_wait = @@lock_wait_timeout,
-    @concordat_idle = @@wait_timeout,
-    @concordat_statement = @@max_statement_time,
-    @concordat_idle_any = @@idle_transaction_timeout,
-    @concordat_idle_read = @@idle_readonly_transaction_timeout,
-    @concordat_idle_write = @@idle_write_transaction_timeout,
-    @concordat_detaches = @@pseudo_slave_mode; -- concordat_mark_branch sets it
+  -- concordat_mark_branch will set pseudo_slave_mode.
+  SELECT @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, @@max_statement_time,
+      @@idle_transaction_timeout, @@idle_readonly_transaction_timeout, @@idle_write_transaction_timeout, @@pseudo_slave_mode
+    INTO @concordat_row_wait, @concordat_table_wait, @concordat_idle, @concordat_statement,
+      @concordat_idle_any, @concordat_idle_read, @concordat_idle_write, @concordat_detaches
+    FROM DUAL LIMIT 1;
 
   SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, lock_seconds) AS UNSIGNED),
     lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, lock_seconds) AS UNSIGNED),
@@ -53,7 +51,7 @@ adjust_session: BEGIN
   END IF;
 END//
 
--- Restores the settings that concordat_begin_branch has saved, if any, and forgets them.
+-- Restores the settings that concordat_begin_branch has saved, if any.
 restore_session: BEGIN
   -- The server warns when pseudo_slave_mode ends.
   DECLARE CONTINUE HANDLER FOR SQLWARNING BEGIN END;
@@ -74,9 +72,6 @@ restore_session: BEGIN
     IF @concordat_detaches <> @@pseudo_slave_mode THEN
       SET SESSION pseudo_slave_mode = 0;
     END IF;
-
-    SET @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL,
-      @concordat_idle_any = NULL, @concordat_idle_read = NULL, @concordat_idle_write = NULL, @concordat_detaches = NULL;
   END IF;
 END//
 
