@@ -89,11 +89,11 @@ func begin(c *sql.Conn, run string, independent bool) (receipt.Branch, error) {
 }
 
 func prepareSteps(b receipt.Branch, watched bool) []string {
-	return []string{fmt.Sprintf("CALL concordat_mark_branch(%d)", branchtest.WatchedUntil(watched)), "XA END " + xidOf(b), "XA PREPARE " + xidOf(b), "CALL concordat_end_branch()"}
+	return []string{fmt.Sprintf("CALL concordat_mark_branch(%d)", branchtest.WatchedUntil(watched)), "XA END " + xidOf(b), "XA PREPARE " + xidOf(b), "CALL concordat_end_branch(true)"}
 }
 
 func rollbackSteps(b receipt.Branch) []string {
-	return []string{"XA END " + xidOf(b), "XA ROLLBACK " + xidOf(b), "CALL concordat_end_branch()"}
+	return []string{"XA END " + xidOf(b), "XA ROLLBACK " + xidOf(b), "CALL concordat_end_branch(true)"}
 }
 
 // prepareEmpty prepares a branch that writes only its marker.

@@ -31,7 +31,7 @@ func TestEndExpired(t *testing.T) {
 			"SET @concordat_deadline_lock = "+deadlineLock, "DO GET_LOCK(@concordat_deadline_lock, 0)")
 	}
 	short(finished)
-	mustExec(t, finished, "CALL concordat_end_branch()")
+	mustExec(t, finished, "CALL concordat_end_branch(true)")
 	short(frozen)
 	// A session cannot have another one killed.
 	mustExec(t, finished, "DO GET_LOCK("+fmt.Sprintf(sqlDeadlineLock, "DATABASE()", text(t, running, "SELECT CONNECTION_ID()"), fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)"))+", 0)")

@@ -254,9 +254,9 @@ func (d *database) commitOn(session *sql.Conn, inOnePhase bool) error {
 	}
 	name := xid(branch)
 	if inOnePhase {
-		return d.try(session, "XA START "+name, insert, "CALL $.allow_one_phase_commit()", "XA END "+name, "XA COMMIT "+name+" ONE PHASE", "CALL $.end_branch()")
+		return d.try(session, "XA START "+name, insert, "CALL $.allow_one_phase_commit()", "XA END "+name, "XA COMMIT "+name+" ONE PHASE", "CALL $.end_branch(true)")
 	}
-	return d.try(session, "XA START "+name, insert, "CALL $.mark_branch(0)", "XA END "+name, "XA PREPARE "+name, "CALL $.end_branch()", "XA COMMIT "+name)
+	return d.try(session, "XA START "+name, insert, "CALL $.mark_branch(0)", "XA END "+name, "XA PREPARE "+name, "CALL $.end_branch(true)", "XA COMMIT "+name)
 }
 
 func TestDrainThatEndsEarlyReopens(t *testing.T) {

@@ -278,7 +278,7 @@ func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error))
 		steps = []string{fmt.Sprintf("CALL $.mark_branch('p=%s', %d)", branch.Name, d.watchedUntil), "PREPARE TRANSACTION '" + branch.Name + "'"}
 	} else if branch, err = d.receipt(session, beginBranch(1)); err == nil {
 		err = d.try(session, "XA START "+xid(branch), insert)
-		steps = []string{fmt.Sprintf("CALL $.mark_branch(%d)", d.watchedUntil), "XA END " + xid(branch), "XA PREPARE " + xid(branch), "CALL $.end_branch()"}
+		steps = []string{fmt.Sprintf("CALL $.mark_branch(%d)", d.watchedUntil), "XA END " + xid(branch), "XA PREPARE " + xid(branch), "CALL $.end_branch(true)"}
 	}
 
 	return func() (receipt.Branch, error) {

@@ -202,7 +202,7 @@ func TestReadOnAReplica(t *testing.T) {
 	must(d, err)
 	d.do(session, "XA START "+xid(branch), "SAVEPOINT a", "SELECT * FROM item")
 	d.mentions(d.try(session, "CALL $.mark_branch(0)"), "YC002", "a read-only replica")
-	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()", "CALL $.refuse_session_locks()")
+	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch(false)")
 	d.want(session, d.protectedReads("'serializable'"), "")
 }
 
@@ -225,7 +225,7 @@ func TestUserVariablesEndWithTheirCall(t *testing.T) {
 	}
 	d.want(session, writes, before)
 
-	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()")
+	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch(true)")
 	d.do(session, "SET @region = 'north'", "CALL $.end_call()")
 	d.want(session, "SELECT @region", "north")
 }

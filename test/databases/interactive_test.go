@@ -156,7 +156,7 @@ func prepareInMariaDB(ctx context.Context, conn *sql.Conn, arguments, work strin
 	gtrid, bqual := branch.XID()
 	xid := "'" + gtrid + "','" + bqual + "'"
 	return text, executeAll(ctx, conn,
-		"XA START "+xid, work, call+"mark_branch(0)", "XA END "+xid, "XA PREPARE "+xid, call+"end_branch()")
+		"XA START "+xid, work, call+"mark_branch(0)", "XA END "+xid, "XA PREPARE "+xid, call+"end_branch(true)")
 }
 
 func queryReceipt(ctx context.Context, conn *sql.Conn, query string) (text string, branch receipt.Branch, err error) {

@@ -142,7 +142,7 @@ class MysqlProtocol implements Protocol {
   /** Runs the statements and then restores the session, stopping at the first error. MariaDB needs one round trip. */
   async #end(...first: string[]): Promise<void> {
     const { branch } = this;
-    const statements = [...first, this.#call("end_branch()"), this.#call("refuse_session_locks()")];
+    const statements = [...first, this.#call("end_branch(false)")];
 
     if (mariadbPools.has(branch.pool)) await branch.sql(`BEGIN NOT ATOMIC ${statements.join("; ")}; END`);
     else await branch.sql(...statements);

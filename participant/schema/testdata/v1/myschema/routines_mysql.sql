@@ -35,7 +35,7 @@ END//
 -- Saves the session's settings, and lowers its timeouts to timeout_ms and lock_timeout_ms. Shorter ones stay.
 -- The server counts in seconds, so a lock timeout below 1000 ms becomes one second.
 adjust_session: BEGIN
-  DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
+  DECLARE seconds INT UNSIGNED DEFAULT (timeout_ms + 999) DIV 1000;
   DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, 1); -- the least that MySQL accepts
 
   SELECT @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, @@max_execution_time, @@xa_detach_on_prepare
@@ -85,9 +85,9 @@ check_level: BEGIN
   SET prevents_lost_updates = chosen = 'serializable';
 END//
 
--- Cuts problem to a length that SIGNAL accepts.
+-- Cuts @concordat_problem to a length that SIGNAL accepts.
 shorten_problem: BEGIN
-  SET problem = LEFT(problem, 128);
+  SET @concordat_problem = LEFT(@concordat_problem, 128);
 END//
 
 DELIMITER ;

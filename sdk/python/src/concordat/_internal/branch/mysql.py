@@ -101,6 +101,11 @@ class MySQLBranch(Branch):
         """The procedures of the database bank are in concordat_bank."""
         return f"CALL `concordat_{self.database.name.replace('`', '``')}`.concordat_{procedure}"
 
+    @property
+    def _end_branch(self) -> str:
+        """The statement that restores the session. It refuses session locks, unless the connection is borrowed."""
+        return self._call(f"end_branch({str(self.lease.borrowed).lower()})")
+
     def _question(self, routine: str, argument: str) -> str:
         return self._call(f"{routine}({argument})")
 
@@ -160,10 +165,8 @@ class MySQLBranch(Branch):
             self._call(f"mark_branch({self.watched_until})"),
             f"XA END {self._xid}",
             f"XA PREPARE {self._xid}",
-            self._call("end_branch()"),
+            self._end_branch,
         ]
-        if not self.lease.borrowed:
-            statements.append(self._call("refuse_session_locks()"))
         if self.database.is_mariadb:
             statements = [f"BEGIN NOT ATOMIC {'; '.join(statements)}; END"]
 
@@ -188,8 +191,7 @@ class MySQLBranch(Branch):
 
         try:
             with self.fragile():
-                self.query(self._call("end_branch()"))
-                self._refuse_session_locks()
+                self.query(self._end_branch)
         except Exception as error:
             message = "transaction %s has committed in one phase, and its connection is closed after a later error: %s"
             logger.warning(message, self.state.id, error)
@@ -198,7 +200,7 @@ class MySQLBranch(Branch):
     def _refuse_session_locks(self) -> None:
         """Fail if a trigger or a stored function has left one."""
         if not self.lease.borrowed:
-            self.query(self._call("refuse_session_locks()"))
+            self.query(self._end_branch)
 
     def _restore_connection(self) -> bool:
         if self._succeeded or not self.begun:
@@ -216,7 +218,7 @@ class MySQLBranch(Branch):
         with suppress(Exception):  # after a deadlock
             self.query(f"XA END {self._xid}")
         self.query(f"XA ROLLBACK {self._xid}")
-        self.query(self._call("end_branch()"))
+        self.query(self._call("end_branch(true)"))  # a refused session lock must not pass for a failed rollback
 
     def _end_prepared(self, verb: str) -> None:
         # Python's drivers turn autocommit off by default, and MariaDB then refuses with error 1400.

@@ -145,10 +145,7 @@ final class Mysql extends Dialect {
     /** Runs the statements and then restores the session, stopping at the first error. MariaDB needs one round trip. */
     private void end(String... first) throws SQLException {
         List<String> statements = new ArrayList<>(List.of(first));
-        statements.add(call("end_branch", ""));
-        if (!borrowed) {
-            statements.add(call("refuse_session_locks", ""));
-        }
+        statements.add(call("end_branch", borrowed));
 
         // MySQL's driver reports the product name MySQL for both servers.
         if (connection.getMetaData().getDatabaseProductVersion().contains("MariaDB")) {
