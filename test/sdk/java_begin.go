@@ -9,11 +9,7 @@ import (
 // javaBeginCases check that an application cannot tell when its first statement has carried the begin.
 var javaBeginCases = []Case{
 	{Name: "JDBC/the first statement behaves like a later one", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
-		pools := c.Pools
-		counter := countTrips(c, pools.B.Port)
-		pools.B.Port, pools.B.Size = counter.port, 1
-		f := firstStatements{c, c.StartApp(pools), counter}
-
+		f := startFirstStatements(c)
 		f.checkColdPool()
 		f.checkMethods()
 		f.checkDriverProperties()
@@ -28,6 +24,15 @@ var javaBeginCases = []Case{
 		c.Transaction(prepared("druid", x.Update(4)+" -- comment", "executeUpdate")).Fails("other", "sql injection violation")
 		x.Is(102)
 	}},
+	{Name: "Spring/the first statement of JdbcTemplate carries the begin", Only: "jdbctemplate+restclient", On: []Engine{Postgres}, Thorough: true, Run: func(c *C) {
+		f, y := startFirstStatements(c), c.Row("b")
+		got := settledCount(2, func() int {
+			f.counter.trips.Store(0)
+			f.post(Transaction(y.Add(1), Fail(500))).Fails("other", "failed on purpose")
+			return int(f.counter.trips.Load())
+		})
+		c.Check(got == 2, "got %d round trips, want one for the update and one for the rollback", got)
+	}},
 }
 
 // prepared returns a step that calls methods of a PreparedStatement. Its one result has their values and exceptions.
@@ -40,6 +45,13 @@ type firstStatements struct {
 	*C
 	app     *App
 	counter *tripCounter
+}
+
+func startFirstStatements(c *C) firstStatements {
+	pools := c.Pools
+	counter := countTrips(c, pools.B.Port)
+	pools.B.Port, pools.B.Size = counter.port, 1
+	return firstStatements{c, c.StartApp(pools), counter}
 }
 
 func (f firstStatements) post(steps ...Step) Result {
