@@ -15,6 +15,7 @@ var javaBeginCases = []Case{
 		f.checkDriverProperties()
 		f.checkCancellation()
 		f.checkAtMostOnce()
+		f.checkLostSession()
 	}},
 	{Name: "JDBC/the first statement meets a begin that has started to fail", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres}, Run: checkFailingBegin},
 	{Name: "JDBC/the first statement passes through Druid's firewall", On: []Engine{Postgres}, Run: func(c *C) {
@@ -166,14 +167,20 @@ func (f firstStatements) checkAtMostOnce() {
 	f.B.Define(f, "CREATE SEQUENCE "+sequence,
 		"CREATE FUNCTION "+fail+"(code text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM "+next+"; RAISE USING ERRCODE = code; END $$")
 
-	// A begin could raise the first two as well. After the third, the driver considers a retry.
-	for _, code := range []string{"42883", "42501", "26000"} {
+	// A begin could raise the first three as well. After the last, the driver considers a retry.
+	for _, code := range []string{"42883", "42501", "YC006", "26000"} {
 		f.post(Transaction(prepared("b", "SELECT "+fail+"('"+code+"')", "executeQuery"), y.Add(1))).OK().Says(code)
 	}
-	y.Is(103)
+	y.Is(104)
 
 	f.post(Transaction(f.Call(y.Add(1)), Begin("b", Query("b", "SELECT "+next)))).Fails("second-call")
-	f.post(Query("b", "SELECT "+next)).OK("4")
+	f.post(Query("b", "SELECT "+next)).OK("5")
+}
+
+func (f firstStatements) checkLostSession() {
+	terminate := prepared("b", "SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(20)", "executeQuery")
+	got := f.post(Transaction(terminate)).Fails("rollback-only").Last()
+	f.Check(strings.HasPrefix(got, "57P01 org.postgresql.util.PSQLException"), "got %q, want the driver's own exception", got)
 }
 
 // checkFailingBegin changes a database of its own under a warm pool. Its branches roll back, so it needs no agent.

@@ -159,10 +159,14 @@ class SeveralDatabasesTest {
         assertThat(databases.get(1 - failing).trips).endsWith(ROLLBACK);
     }
 
-    @Test
-    void aServiceRollsBackEveryBranchToo() throws SQLException {
+    @ParameterizedTest
+    @CsvSource({"false", "true"})
+    void aServiceRollsBackEveryBranchToo(boolean unchecked) throws SQLException {
         meetAt(PREPARE);
         during(first, PREPARE, () -> {
+            if (unchecked) {
+                throw new IllegalStateException("on purpose");
+            }
             throw new SQLException("on purpose", "23505");
         });
 

@@ -115,6 +115,10 @@ public final class Branch {
         return begun && dialect != null;
     }
 
+    public boolean isLockedByThisThread() {
+        return lock.isHeldByCurrentThread();
+    }
+
     public boolean looksLikeWriter() {
         return writeStatements() > 0;
     }
@@ -217,7 +221,12 @@ public final class Branch {
             return result;
         } catch (SQLException e) {
             if (dialect.isErrorOfBegin(e)) {
-                throw failOwn(e);
+                ConcordatException recorded = failOwn(e);
+                boolean isRefusalOfRoutine = e.getSQLState().startsWith("YC");
+                if (isRefusalOfRoutine) {
+                    throw recorded;
+                }
+                throw e; // The session may just as well have ended during the statement.
             }
 
             Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classify(e);

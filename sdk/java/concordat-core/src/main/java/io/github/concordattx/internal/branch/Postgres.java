@@ -505,7 +505,7 @@ final class Postgres extends Dialect {
             pool.provenLevels.add(begin.isolation);
             return result;
         } catch (SQLException e) {
-            if (remembersSettings || !LISTS_SETTINGS.equals(e.getSQLState())) {
+            if (remembersSettings || !asksForSettings(e)) {
                 throw e;
             }
         }
@@ -515,6 +515,11 @@ final class Postgres extends Dialect {
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
         dueBegin = begin;
         return sendBegin(then, trip);
+    }
+
+    /** A function of the application could raise the same SQLSTATE, and must not run twice. */
+    private static boolean asksForSettings(SQLException error) {
+        return LISTS_SETTINGS.equals(error.getSQLState()) && error.getMessage().contains("settings to compare");
     }
 
     /**

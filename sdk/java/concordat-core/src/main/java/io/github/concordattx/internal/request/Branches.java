@@ -102,6 +102,6 @@ public final class Branches {
 
     /** In test mode, a branch may be part of a transaction that the test's framework has bound to this thread. */
     private boolean mustStayOnThread(Branch branch) {
-        return run.role == RunState.Role.TEST || branch.pool.mayDependOnThread();
+        return run.role == RunState.Role.TEST || branch.isLockedByThisThread() || branch.pool.mayDependOnThread();
     }
 }

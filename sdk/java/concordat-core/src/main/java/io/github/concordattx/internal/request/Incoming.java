@@ -160,11 +160,15 @@ public final class Incoming implements Joined {
     /** Returns the receipts of the request's branches and of its calls. */
     private List<Receipt> prepare() {
         Branch watched = branchToWatch();
-        List<Receipt> receipts = new ArrayList<>(request.prepare(watched, handlerIsRunning()));
-        receipts.addAll(request.run.receipts.all());
-        if (request.run.failure() != null) {
-            request.branches.all().forEach(branch -> branch.settle(false)); // No receipt will be sent (A3).
+        List<Receipt> receipts = new ArrayList<>();
+        try {
+            receipts.addAll(request.prepare(watched, handlerIsRunning()));
+            request.run.throwFailure();
+        } catch (RuntimeException | Error e) {
+            request.branches.settle(false); // No receipt will be sent (A3).
+            throw e;
         }
+        receipts.addAll(request.run.receipts.all());
         request.close();
         request.run.throwFailure();
 
