@@ -286,6 +286,7 @@ var responseCases = []Case{
 		x.Is(101)
 		y.Is(101)
 	}},
+	{Name: "L2/the databases of a request are prepared and settled concurrently", Layer: AdapterRule, Run: endsBranchesConcurrently},
 	{Name: "L2/a failed prepare replaces the response", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		table, run := Unique("deferred"), c.NewRun()
 		c.A.Define(c, "CREATE TABLE "+table+" (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
