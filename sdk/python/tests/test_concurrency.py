@@ -289,6 +289,21 @@ def test_a_forked_process_has_its_own_workers_and_can_exit(patches: str) -> None
         tests.test_prepares_and_commits_overlap()
         atexit.register(use_worker)
     """
+    assert output_of(script) == "True\n"
+
+
+def test_no_native_thread_gets_a_socket_of_gevent() -> None:
+    script = """
+    import gevent.monkey
+    gevent.monkey.patch_all(thread=False)
+
+    from concordat._internal import workers
+    print(workers.offer(lambda: None))
+    """
+    assert output_of(script) == "False\n"
+
+
+def output_of(script: str) -> str:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-c", textwrap.dedent(script)]
-    assert subprocess.check_output(command, env=environment, text=True, timeout=4 * PATIENCE) == "True\n"
+    return subprocess.check_output(command, env=environment, text=True, timeout=4 * PATIENCE)

@@ -10,6 +10,7 @@ import contextvars
 import functools
 import itertools
 import os
+import sys
 import threading
 from collections.abc import Callable
 
@@ -18,10 +19,19 @@ MAX_WORKERS = 32  # in each process
 
 def offer(function: Callable[[], None]) -> bool:
     """Start a function on a worker, in a copy of this context, or return False if none is free. It must not raise."""
+    if _sockets_are_bound_to_thread():
+        return False
+
     worker = _pool(os.getpid()).take()
     if worker:
         worker.give(functools.partial(contextvars.copy_context().run, function))
     return worker is not None
+
+
+def _sockets_are_bound_to_thread() -> bool:
+    """A gevent socket belongs to one native thread, so only a worker that is a greenlet can use it."""
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"))
 
 
 @functools.cache
