@@ -159,7 +159,8 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	},
 	pb.Report_CANCELED: {
 		"a cancellation",
-		"The application canceled the transaction, for example because its own client had disconnected or its deadline had passed.",
+		"The application canceled the transaction, for example because its own client had disconnected or its deadline had passed. " +
+			"In development, 'concordat dev check-rollback' also cancels transactions.",
 	},
 	pb.Report_CLUSTER_ERROR: {
 		"an error of the cluster",

@@ -17,7 +17,10 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 var checkLimit = flag.Duration("check-rollback", 0, "how long a check of a million rows may take; 0 skips that measurement")
@@ -83,6 +86,9 @@ func checkPasses(t *testing.T, d *dev, s shop) {
 		t.Errorf("the transaction was retried, or is listed twice:\n%s", out)
 	}
 	s.expectNothingPrepared(t)
+
+	// As a CLUSTER_ERROR, the rollback would count towards the alert outage.
+	expectAll(t, d.operate("tx", "list", "--failed", "-o", "jsonl"), "CANCELED")
 
 	out = d.check(0, s.leaky("unwrapped-pool", "UPDATE stock SET note = 'seen' WHERE item = 3"), "--ignore", "shop:sto*,typo")
 	expectAll(t, out, " 1 0 stock", "--ignore typo matches no table")
@@ -225,6 +231,28 @@ func (b *bookings) checkRollback() {
 	if b.book(0); len(b.booked) != 1 {
 		b.t.Errorf("after the check: %s", b.refusals)
 	}
+}
+
+// The script of the guide to testing exits with the check's status, and stops the application.
+func TestCheckRollbackInCI(t *testing.T) {
+	t.Parallel()
+	skip.IfMissing(t, dbserver.Installed())
+	server, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	t.Cleanup(func() { must(t, server.Close()) })
+	dsn, address := server.AdminDSN("postgres"), cluster.Network(t)+"1:8080"
+	execute(t, openDatabase(t, "pgx", dsn), "CREATE TABLE orders (n int)")
+
+	const app = `leaky pgx "$DATABASE_URL" "$WRITE_BY" 'INSERT INTO orders VALUES (2)'`
+	blocks := document.Blocks(t, root, []string{"./my-app", app, "127.0.0.1:8080", address}, "docs/guides/testing.md: Check that everything rolls back")
+	save, run := blocks[0], blocks[1]
+
+	terminal := document.Open(t, t.TempDir(), "HOME="+t.TempDir(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"),
+		"DATABASE_URL="+dsn, "LISTEN="+address, "WRITE_BY=transaction")
+	terminal.Run(save, nil)
+	terminal.Run(run, nil)
+	terminal.Run(document.Commands("! WRITE_BY=unwrapped-pool "+run.Commands), nil)
+	expectAll(t, terminal.Output(), "PASSED: 1 transaction", "FAILED: 1 transaction rolled back, 1 table changed.")
 }
 
 func TestCheckRollbackOfAMillionRows(t *testing.T) {

@@ -3,6 +3,7 @@
 //	leaky DRIVER DSN PATH STATEMENT
 //
 // It runs one transaction, which inserts a row into the table orders and then sends STATEMENT by one of the paths in main.
+// If the variable LISTEN has an address, it does that for each POST request instead.
 package main
 
 import (
@@ -37,7 +38,7 @@ func main() {
 		options = append(options, concordat.WithOnePhaseCommit())
 	}
 
-	_, err = client.Transaction(context.Background(), func(ctx context.Context) error {
+	placeOrder := func(ctx context.Context) error {
 		log.Print("the function runs")
 		if path == "crash" { // leaves the service's branch prepared
 			check(call(ctx, &http.Client{Transport: concordat.Transport(nil)}, service, statement))
@@ -57,7 +58,19 @@ func main() {
 		default:
 			return execute(ctx, db, statement)
 		}
-	}, options...)
+	}
+
+	if address := os.Getenv("LISTEN"); address != "" {
+		http.HandleFunc("GET /health", func(http.ResponseWriter, *http.Request) {})
+		http.HandleFunc("POST /", func(w http.ResponseWriter, r *http.Request) {
+			if _, err := client.Transaction(r.Context(), placeOrder, options...); err != nil {
+				http.Error(w, err.Error(), http.StatusInternalServerError)
+			}
+		})
+		log.Fatal(http.ListenAndServe(address, nil))
+	}
+
+	_, err = client.Transaction(context.Background(), placeOrder, options...)
 	client.Close()
 	check(err)
 }

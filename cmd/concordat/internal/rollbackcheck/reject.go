@@ -50,7 +50,7 @@ func (s *Server) Intercept(ctx context.Context, req any, _ *grpc.UnaryServerInfo
 		s.mu.RLock()
 		defer s.mu.RUnlock()
 		if s.recorder != nil {
-			s.recorder.addFailed(req)
+			s.noteReport(req)
 		}
 	}
 	return next(ctx, req)
@@ -70,6 +70,17 @@ func (s *Server) rejectIfNew(ctx context.Context, req *pb.SubmitRequest) error {
 
 	s.recorder.addRejected(req)
 	return rpc.Errorf(rpc.ReasonConflictingState, "'concordat dev check-rollback' is running, and rolls back every transaction on purpose; commits resume when it ends")
+}
+
+// noteReport records a rollback that the check has not caused. Callers report the others as errors of the cluster,
+// which would raise the alert outage, so those reports become cancellations.
+func (s *Server) noteReport(req *pb.ReportRequest) {
+	wasRejected := s.recorder.rejectedSoFar()
+	if !wasRejected(req.GetId()) {
+		s.recorder.addFailed(req)
+	} else if req.Report != nil {
+		req.Report.Failure = pb.Report_CANCELED
+	}
 }
 
 // recorder collects the transactions that end during a check. It is safe for concurrent use.
@@ -109,13 +120,10 @@ func (r *recorder) addRejected(req *pb.SubmitRequest) {
 	}
 }
 
-// addFailed records a reported rollback, unless the check has caused it.
 func (r *recorder) addFailed(req *pb.ReportRequest) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !containsID(r.rejected, req.GetId()) {
-		r.failed = append(r.failed, &pb.CheckedTransaction{Id: req.GetId(), Name: fsm.Truncate(req.GetReport().GetName(), maxNameBytes)})
-	}
+	r.failed = append(r.failed, &pb.CheckedTransaction{Id: req.GetId(), Name: fsm.Truncate(req.GetReport().GetName(), maxNameBytes)})
 }
 
 // rejectedSoFar returns a predicate that later rejections do not affect, so that a wait for them ends even under load.
@@ -123,7 +131,9 @@ func (r *recorder) rejectedSoFar() func(id string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rejected := r.rejected
-	return func(id string) bool { return containsID(rejected, id) }
+	return func(id string) bool {
+		return slices.ContainsFunc(rejected, func(t *pb.CheckedTransaction) bool { return t.GetId() == id })
+	}
 }
 
 // summarize returns a result with the transactions, given the participants whose databases are checked.
@@ -132,8 +142,4 @@ func (r *recorder) summarize(checked []string) *pb.RollbackCheck {
 	defer r.mu.Unlock()
 	isChecked := func(name string) bool { return slices.Contains(checked, name) }
 	return &pb.RollbackCheck{RolledBack: r.rejected, Failed: r.failed, Unchecked: slices.DeleteFunc(slices.Clone(r.databases), isChecked)}
-}
-
-func containsID(list []*pb.CheckedTransaction, id string) bool {
-	return slices.ContainsFunc(list, func(t *pb.CheckedTransaction) bool { return t.GetId() == id })
 }
