@@ -288,6 +288,9 @@ class SpringTransactionsTest {
         assertThat(cache.getNativeCache()).containsOnlyKeys("kept");
         assertThatThrownBy(() -> shop.run(() -> annotated.required(() -> cache.putIfAbsent("kept", "new"))))
                 .hasMessageContaining("Concordat.local");
+
+        decline(() -> annotated.required(() -> Concordat.local(() -> cache.putIfAbsent("lock", "taken"))));
+        assertThat(cache.getNativeCache()).containsKey("lock");
     }
 
     @Test

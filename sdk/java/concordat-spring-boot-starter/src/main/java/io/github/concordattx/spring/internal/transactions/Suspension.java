@@ -40,6 +40,7 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         return advisor;
     }
 
+    /** A method with ConcordatTransaction has asked to take part, so no property lets it commit alone. */
     @Override
     public boolean matches(Method method, Class<?> type) {
         TransactionAttribute attribute = attributes.getTransactionAttribute(method, type);
@@ -59,7 +60,8 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         String message = what + " would commit even if the Concordat transaction rolls back. If it only reads,"
                 + " declare it readOnly. To let all such work take part, set concordat.suspension=join. REQUIRED takes"
                 + " part too, but keeps the outer transaction's database, whatever @DS or another router chooses."
-                + " If the work must commit alone, wrap its call in Concordat.local";
+                + " If the work must commit alone, wrap its call in Concordat.local, and remove any"
+                + " @ConcordatTransaction from its method";
         Concordat.setRollbackOnly(message);
         return new IllegalTransactionStateException(message);
     }

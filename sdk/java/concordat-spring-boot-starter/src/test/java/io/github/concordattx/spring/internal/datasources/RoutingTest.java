@@ -15,6 +15,7 @@ import io.github.concordattx.Route;
 import io.github.concordattx.TestMode;
 import io.github.concordattx.Transaction;
 import io.github.concordattx.spring.ConcordatAutoConfiguration;
+import io.github.concordattx.spring.ConcordatTransaction;
 import io.github.concordattx.spring.H2;
 import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import io.github.concordattx.spring.internal.transactions.LocalTransactions;
@@ -245,6 +246,12 @@ class RoutingTest {
             work.run();
         }
 
+        @ConcordatTransaction
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        public void withBothAnnotations(Runnable work) {
+            work.run();
+        }
+
         @Transactional(propagation = Propagation.NOT_SUPPORTED)
         public void notSupported(Runnable work) {
             work.run();
@@ -296,6 +303,30 @@ class RoutingTest {
                 .run(context -> assertThatThrownBy(() -> transaction.run(() -> insertInBoth(context, "refused")))
                         .hasMessageContaining("overlap"));
         assertThat(H2.rows(a)).isEmpty();
+    }
+
+    @Test
+    void aSuspensionCommitsAloneOnlyWithoutConcordatTransaction() {
+        ApplicationContextRunner application = runner.withBean(DataSource.class, () -> a)
+                .withUserConfiguration(Propagations.class)
+                .withBean(Concordat.class, () -> new TestMode().client())
+                .withPropertyValues("concordat.suspension=commit-alone");
+
+        application.run(context -> {
+            Propagations methods = context.getBean(Propagations.class);
+            DataSource source = context.getBean(DataSource.class);
+            Runnable refused = () -> methods.withBothAnnotations(() -> H2.insert(source, "refused"));
+            Runnable asAdvised = () -> {
+                Concordat.local(() -> methods.requiresNew(() -> H2.insert(source, "audit")));
+                throw new IllegalStateException("declined");
+            };
+
+            assertThatThrownBy(() -> transaction.run(() -> methods.required(refused)))
+                    .hasMessageContaining("remove any @ConcordatTransaction");
+            assertThatThrownBy(() -> transaction.run(() -> methods.required(asAdvised)))
+                    .hasMessage("declined");
+        });
+        assertThat(H2.rows(a)).containsExactly("audit");
     }
 
     @Test
