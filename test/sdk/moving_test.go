@@ -133,28 +133,31 @@ func moveFromSeata(t *testing.T) {
 
 	const asStock, asOrders = "--spring.profiles.active=stock", "--spring.profiles.active=orders"
 	before, after := buildExample(t, "from-seata/before"), buildExample(t, "from-seata/after")
-	oldStock, newStock := s.start(t, before, asStock), s.start(t, after, asStock)
 
-	t.Run("before", func(t *testing.T) {
-		s.commitsAndRollsBack(t, s.start(t, before, asOrders, "--stock.url="+oldStock.URL))
-	})
-	t.Run("after", func(t *testing.T) {
-		s.commitsAndRollsBack(t, s.start(t, after, asOrders, "--stock.url="+newStock.URL))
-	})
+	t.Run("all flows at once", func(t *testing.T) {
+		oldStock, newStock := s.start(t, before, asStock), s.start(t, after, asStock)
 
-	t.Run("a service that has moved refuses a caller that has not", func(t *testing.T) {
-		caller := s.start(t, before, asOrders, "--stock.url="+newStock.URL)
-		s.reset(t)
-		s.order(t, caller, "first", "pen", http.StatusInternalServerError)
-		awaitLog(t, caller.Process, "HttpClientErrorException$BadRequest")
-		s.has(t, untouched)
-	})
-	t.Run("a service that has not moved commits alone", func(t *testing.T) {
-		caller := s.start(t, after, asOrders, "--stock.url="+oldStock.URL)
-		s.reset(t)
-		s.order(t, caller, "first", "pen", http.StatusInternalServerError)
-		awaitLog(t, caller.Process, "ConcordatException$MissingReceipt")
-		s.has(t, "[] [ink 1 pen 1]")
+		t.Run("before", func(t *testing.T) {
+			s.commitsAndRollsBack(t, s.start(t, before, asOrders, "--stock.url="+oldStock.URL))
+		})
+		t.Run("after", func(t *testing.T) {
+			s.commitsAndRollsBack(t, s.start(t, after, asOrders, "--stock.url="+newStock.URL))
+		})
+
+		t.Run("a service that has moved refuses a caller that has not", func(t *testing.T) {
+			caller := s.start(t, before, asOrders, "--stock.url="+newStock.URL)
+			s.reset(t)
+			s.order(t, caller, "first", "pen", http.StatusInternalServerError)
+			awaitLog(t, caller.Process, "HttpClientErrorException$BadRequest")
+			s.has(t, untouched)
+		})
+		t.Run("a service that has not moved commits alone", func(t *testing.T) {
+			caller := s.start(t, after, asOrders, "--stock.url="+oldStock.URL)
+			s.reset(t)
+			s.order(t, caller, "first", "pen", http.StatusInternalServerError)
+			awaitLog(t, caller.Process, "ConcordatException$MissingReceipt")
+			s.has(t, "[] [ink 1 pen 1]")
+		})
 	})
 
 	t.Run("one flow at a time", func(t *testing.T) {
@@ -180,7 +183,7 @@ func moveFromSeata(t *testing.T) {
 
 		s.reset(t)
 		s.order(t, unmoved, "first", "pen,race", http.StatusInternalServerError)
-		awaitLog(t, stock.Process, "LockWaitTimeoutException")
+		awaitLog(t, stock.Process, "LockConflictException") // Tomcat logs only the root cause
 		s.has(t, untouched)
 	})
 
