@@ -109,6 +109,14 @@ var sqlCases = []Case{
 			allOrNothing(c.Request(x.Add(1), Try(Exec("a", statement)), y.Add(1)), x, y)
 		}
 	}},
+	{Name: "SQL/advice: DDL runs before or after the transaction", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		x, table := c.Row("a"), Unique("t")
+		create, insert := Exec("a", "CREATE TABLE "+table+" (n int)"), Exec("a", "INSERT INTO "+table+" VALUES (1)")
+		c.Transaction(x.Add(1), create, insert).Fails(Any, "before or after the transaction")
+
+		c.Script(create, Transaction(x.Add(2), insert), Exec("a", "DROP TABLE "+table)).OK()
+		x.Is(102)
+	}},
 	{Name: "SQL/what PostgreSQL cannot prepare is an error", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for statement, word := range map[string]string{
 			"NOTIFY orders": "NOTIFY", "CREATE TEMP TABLE t (n int) ON COMMIT DROP": "temporary", "DECLARE c CURSOR WITH HOLD FOR SELECT 1": "WITH HOLD",

@@ -271,7 +271,8 @@ async def _arun(client: Client | None, options: Options, function: Callable[[], 
 
 async def _join(request: Request, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Any:
     if options.id:
-        raise Error("a nested transaction joins the run, so it cannot choose the id", request.id)
+        advice = "let the outermost caller choose it, or use concordat.local() if this function may commit alone"
+        raise Error(f"a nested transaction joins the run, so it cannot choose the id; {advice}", request.id)
     request.state.check()
 
     if options.hold and request.header.tickets is None and not request.in_test_mode:
