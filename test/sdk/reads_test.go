@@ -258,6 +258,10 @@ var protectedReadCases = []Case{
 			run(write(repeats)).advisesOnly("longer timeout")
 			run(c.Row("a").Add(1), Try(write(givesUp)), write(givesUp)).advisesOnly("longer timeout")
 
+			if !hold { // a ticket does not name its database
+				run(stock(c).Call(c.Row("a").Add(1)), write(repeats)).advisesOnly("longer timeout")
+			}
+
 			// The caller's own branch might be the first one too.
 			run(c.Row("a").Add(1), write(repeats)).Fails("second-call", "longer timeout", "same database")
 

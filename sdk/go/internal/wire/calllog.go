@@ -61,6 +61,9 @@ func (c LoggedCall) lostResponse() bool {
 	return !c.inProgress() && c.response.Value == "" && (c.Status == 0 || Reply{Status: c.Status}.IsOutage())
 }
 
+// mayHideBranch reports whether the call may have left a branch in a database that its response does not name.
+func (c LoggedCall) mayHideBranch() bool { return !c.response.Leaf || len(c.response.Tickets) > 0 }
+
 // users returns the calls that have returned a receipt or a protected read of the participant.
 func users(calls []LoggedCall, participant string) (found []LoggedCall) {
 	for _, c := range calls {
@@ -98,7 +101,7 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 		return adviceRepeated
 	case !seesWholeRun:
 		return ""
-	case own.UsedPool || len(others) > 0:
+	case own.UsedPool || slices.ContainsFunc(others, LoggedCall.mayHideBranch):
 		return AdviceRepeatedOrShared
 	}
 	return adviceRepeated

@@ -45,7 +45,7 @@ export class CallLog {
 
     const seesWholeRun = own.inCaller && second.receipts?.leaf && others.every(({ ended }) => ended);
     if (!seesWholeRun) return undefined;
-    return own.usedPool || others.length > 0 ? REPEATED_OR_SHARED : REPEATED;
+    return own.usedPool || others.some(mayHideBranch) ? REPEATED_OR_SHARED : REPEATED;
   }
 
   /** Returns the remedy for a read and a write in two database transactions. */
@@ -65,6 +65,11 @@ function hasUsed({ receipts }: LoggedCall, participant: string): boolean {
 /** Reports whether the service may have done work of which the sender has heard nothing. */
 function lostResponse({ ended, receipts, status }: LoggedCall): boolean {
   return ended !== undefined && !receipts && [0, 502, 503, 504].includes(status);
+}
+
+/** Reports whether a call may have left a branch in a database that its response does not name. */
+function mayHideBranch({ receipts }: LoggedCall): boolean {
+  return !receipts?.leaf || receipts.tickets.size > 0;
 }
 
 /** Two names prove a shared database only for leaves. Others may have called one third service, which can hold. */

@@ -38,6 +38,11 @@ class LoggedCall:
         """Whether the service may have done work of which the sender has heard nothing."""
         return self.ended is not None and self.header is _NO_HEADER and self.status in (0, 502, 503, 504)
 
+    @property
+    def may_hide_branch(self) -> bool:
+        """Whether it may have left a branch in a database that its response does not name."""
+        return not self.header.leaf or bool(self.header.tickets)
+
     def has_used(self, participant: str) -> bool:
         """Return whether it has returned a receipt or a protected read of the participant."""
         return f" {participant}=" in self.header.value or participant in self.header.reads
@@ -73,7 +78,7 @@ class CallLog:
         sees_whole_run = in_caller and second.header.leaf and all(call.ended for call in others)
         if not sees_whole_run:
             return ""
-        return REPEATED_OR_SHARED if used_pool or others else REPEATED
+        return REPEATED_OR_SHARED if used_pool or any(call.may_hide_branch for call in others) else REPEATED
 
     def advice_after_protected_read(self, participant: str) -> str:
         """Return the remedy for a read and a write in two database transactions."""

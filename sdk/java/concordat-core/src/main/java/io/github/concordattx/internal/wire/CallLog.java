@@ -63,6 +63,11 @@ public final class CallLog {
             return hasEnded() && isUnanswered && header.equals(ResponseHeader.MISSING);
         }
 
+        /** Returns whether it may have left a branch in a database that its response does not name. */
+        private boolean mayHideBranch() {
+            return !header.leaf() || !header.tickets().isEmpty();
+        }
+
         /** Returns whether it has returned a receipt or a protected read of the participant. */
         private boolean hasUsed(String participant) {
             return header.value().contains(" " + participant + "=")
@@ -104,8 +109,8 @@ public final class CallLog {
             return Optional.empty();
         }
 
-        // If the run has other work, the same two causes remain as with a hold.
-        return Optional.of(usedPool || !others.isEmpty() ? Holding.ON.adviceForSecondCall() : REPEATED);
+        boolean mayShareDatabase = usedPool || others.stream().anyMatch(Entry::mayHideBranch);
+        return Optional.of(mayShareDatabase ? Holding.ON.adviceForSecondCall() : REPEATED);
     }
 
     /** Returns the remedy for a read and a write in two database transactions. */
