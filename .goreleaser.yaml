@@ -22,7 +22,7 @@ archives:
       - LICENSE
       - { src: bin/build/THIRD_PARTY_LICENSES, strip_parent: true }
       - { src: bin/build/CHANGELOG.md, strip_parent: true }
-      - { src: docs/deploy/systemd/*, dst: systemd, strip_parent: true }
+      - { src: deploy/systemd/*, dst: systemd, strip_parent: true }
 
 nfpms:
   - formats: [deb]
@@ -35,19 +35,19 @@ nfpms:
       Concordat replicates each step of two-phase commit through a Raft log.
     dependencies: [passwd]
     contents:
-      - { src: docs/deploy/systemd/*, dst: /usr/lib/systemd/system/, file_info: { mode: 0644 } }
-      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-mysql@.service, file_info: { mode: 0644 } }
-      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-kv@.service, file_info: { mode: 0644 } }
-      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-http@.service, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/*, dst: /usr/lib/systemd/system/, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-mysql@.service, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-kv@.service, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-http@.service, file_info: { mode: 0644 } }
       - { dst: /etc/concordat, type: dir, file_info: { mode: 0750 } }
-      - { src: docs/deploy/debian/databases.yaml, dst: /etc/concordat/databases.yaml, type: config, file_info: { mode: 0644 } }
+      - { src: deploy/debian/databases.yaml, dst: /etc/concordat/databases.yaml, type: config, file_info: { mode: 0644 } }
       - { src: LICENSE, dst: /usr/share/doc/concordat/copyright, file_info: { mode: 0644 } }
       - { src: bin/build/THIRD_PARTY_LICENSES, dst: /usr/share/doc/concordat/THIRD_PARTY_LICENSES, file_info: { mode: 0644 } }
       - { src: bin/build/CHANGELOG.md, dst: /usr/share/doc/concordat/CHANGELOG.md, file_info: { mode: 0644 } }
     scripts:
-      postinstall: docs/deploy/debian/postinst
-      preremove: docs/deploy/debian/prerm
-      postremove: docs/deploy/debian/postrm
+      postinstall: deploy/debian/postinst
+      preremove: deploy/debian/prerm
+      postremove: deploy/debian/postrm
 
 checksum:
   name_template: checksums.txt

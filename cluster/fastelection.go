@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // Fast election (ADR 0017). When a leader's process is killed, its connections close.

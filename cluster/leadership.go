@@ -12,7 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // Leadership is one period in which this node leads. It starts when the barrier is applied.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // probeInterval is how often nodes exchange their commit indexes.

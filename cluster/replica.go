@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // Replica is one node's copy of the replicated log and state machine. It is safe for concurrent use.

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // The names of the alerts of a node.

@@ -23,6 +23,9 @@ import (
 	"google.golang.org/grpc/health"
 
 	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/limit"
+	"github.com/concordat-tx/concordat/internal/meter"
 	"github.com/concordat-tx/concordat/node/internal/api"
 	"github.com/concordat-tx/concordat/node/internal/console"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
@@ -31,10 +34,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
-	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/limit"
-	"github.com/concordat-tx/concordat/rpc/meter"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 

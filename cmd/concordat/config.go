@@ -18,7 +18,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -243,7 +243,7 @@ func (a *app) warnOfUnknownVariables(cmd *cobra.Command) {
 	known = append(known, mapped(slices.Sorted(maps.Keys(allSettings(cmd.Root()))), variableOf)...)
 	for _, pair := range os.Environ() {
 		name, _, _ := strings.Cut(pair, "=")
-		if !strings.HasPrefix(name, variablePrefix) || slices.Contains(known, name) || name == local.ExitWithEnv || serviceVariable.MatchString(pair) {
+		if !strings.HasPrefix(name, variablePrefix) || slices.Contains(known, name) || name == localcluster.ExitWithEnv || serviceVariable.MatchString(pair) {
 			continue
 		}
 		warning := fmt.Sprintf("the variable %s is unknown and has no effect; the nearest known one is %s", printable(name), nearest(name, known))

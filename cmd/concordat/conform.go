@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/conformance/suite"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -98,7 +98,7 @@ func (f *conformFlags) run(ctx context.Context, a *app, command []string) (*outp
 			return nil, err
 		}
 		defer os.RemoveAll(dir)
-		cfg.Process = &childProcess{local.NewProcess("participant", command[0], dir, command[1:], env)}
+		cfg.Process = &childProcess{localcluster.NewProcess("participant", command[0], dir, command[1:], env)}
 	}
 	if a.format == formatTable {
 		cfg.Progress = func(r suite.Result) { fmt.Fprint(a.stdout, checkText(r)) }
@@ -167,7 +167,7 @@ func checkText(r suite.Result) *text {
 }
 
 // childProcess is the participant under test.
-type childProcess struct{ *local.Process }
+type childProcess struct{ *localcluster.Process }
 
 // Kill kills the child's whole process group: the command may be a script that started the participant.
 func (s *childProcess) Kill() error {

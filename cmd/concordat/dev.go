@@ -19,8 +19,8 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/rollbackcheck"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -321,7 +321,7 @@ func (d *dev) listenOn(port uint16) (net.Listener, error) {
 	}
 
 	// The kernel would choose an ephemeral port, which any outgoing connection can take before the next start.
-	free, reservation, err := local.ReservePort()
+	free, reservation, err := localcluster.ReservePort()
 	if err != nil {
 		return nil, err
 	}
@@ -407,7 +407,7 @@ func (d *dev) startAgents(ctx context.Context, host *agent.Host, endpoint string
 	opening, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
 	closed := func(a *pb.AgentStatus) bool { return a.GetIncarnation() == "" }
-	if local.Poll(opening, func() bool { return !slices.ContainsFunc(host.Status(), closed) }) != nil {
+	if localcluster.Poll(opening, func() bool { return !slices.ContainsFunc(host.Status(), closed) }) != nil {
 		return fmt.Errorf("not all agents have started: %v", host.Status())
 	}
 
@@ -439,7 +439,7 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 		return err
 	}
 
-	return prefixed("the node has not reached it", local.Poll(ctx, func() bool {
+	return prefixed("the node has not reached it", localcluster.Poll(ctx, func() bool {
 		// The database may have restarted, or have been replaced, while the node was stopped. The log does not show that yet.
 		p, _ := findParticipant(ctx, d.operator, name)
 		if p.GetDatabase() != nil {

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // withDefaultPassword adds a password to a DSN of MariaDB or MySQL that has a user, but no password.

@@ -12,7 +12,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -58,7 +58,7 @@ func (r result) want(t *testing.T, status int, stderr ...string) result {
 
 // freeAddress returns an address that is reserved for the test.
 func freeAddress(t testing.TB) string {
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,8 +13,8 @@ import (
 	otelresource "go.opentelemetry.io/otel/sdk/resource"
 	"go.opentelemetry.io/otel/sdk/trace"
 
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // spanFlushTimeout is how long an unreachable collector can delay a shutdown.

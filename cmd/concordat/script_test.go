@@ -23,7 +23,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -65,7 +65,7 @@ type fixture struct {
 func newFixture(t *testing.T) *fixture {
 	databases := sync.OnceValues(func() (*dbserver.Postgres, *dbserver.MariaDB) { return cluster.Databases(t) })
 	participants := []string{"seats", "payments"}
-	c := cluster.Start(t, local.Config{Participants: participants, ServerArgs: []string{"--log-format", "json", "--alert-after", "1s"}})
+	c := cluster.Start(t, localcluster.Config{Participants: participants, ServerArgs: []string{"--log-format", "json", "--alert-after", "1s"}})
 	return &fixture{Cluster: c, databases: databases, owners: map[string]string{"seats": "every script", "payments": "every script"}}
 }
 
@@ -229,7 +229,7 @@ func until(ts *testscript.TestScript, args []string) {
 // participant starts or kills a KV participant, as a child process. Its address is in $NAME, and the administrator's in $NAME_admin.
 func (s *fixture) participant(ts *testscript.TestScript, args []string) {
 	name := args[1]
-	p, _ := resources(ts)[name].(*local.Process)
+	p, _ := resources(ts)[name].(*localcluster.Process)
 	if args[0] == "kill" {
 		ts.Check(p.Kill())
 		return
@@ -237,7 +237,7 @@ func (s *fixture) participant(ts *testscript.TestScript, args []string) {
 	if p == nil {
 		address := freeAddress(s.T)
 		ts.Setenv(name, address)
-		p = local.NewProcess(name, cluster.Program("concordat"), ts.Getenv("WORK"), []string{
+		p = localcluster.NewProcess(name, cluster.Program("concordat"), ts.Getenv("WORK"), []string{
 			"agent", "kv", "--name", name, "--listen", address, "--data-dir", filepath.Join(ts.Getenv("WORK"), name),
 			"--nodes", strings.Join(s.Addresses(), ","),
 		}, nil)
@@ -343,7 +343,7 @@ func within(ts *testscript.TestScript) context.Context {
 
 // node kills or starts a node.
 func (s *fixture) node(ts *testscript.TestScript, args []string) {
-	i := slices.IndexFunc(s.Nodes, func(n *local.Node) bool { return n.ID == args[1] })
+	i := slices.IndexFunc(s.Nodes, func(n *localcluster.Node) bool { return n.ID == args[1] })
 	if args[0] == "start" {
 		ts.Check(s.Nodes[i].Start())
 	} else {

@@ -21,8 +21,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -325,7 +325,7 @@ func shellQuote(word string) string {
 // becomeDaemon prepares this process to run a node or a participant.
 func becomeDaemon() {
 	tuneGC()
-	local.ExitWithParent() // if the demo or 'participants conform' has started it
+	localcluster.ExitWithParent() // if the demo or 'participants conform' has started it
 }
 
 // daemonFlags adds the flags for logs and alerts, which nodes and participants share.

@@ -23,8 +23,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/participant/conformance/suite"
-	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 

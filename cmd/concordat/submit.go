@@ -13,13 +13,13 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/kvop"
+	"github.com/concordat-tx/concordat/internal/strictjson"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
 const waitUsage = "when a submit returns: decided (the outcome is final) or completed (all participants have applied it)"

@@ -10,9 +10,9 @@ import (
 	"errors"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // The parts of the internal packages that the program and the tests use.

@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -29,7 +29,7 @@ func newService(t *testing.T) agent.Service {
 			t.Errorf("close the store: %v", err)
 		}
 	})
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/kvop"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 

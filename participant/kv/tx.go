@@ -10,13 +10,13 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/concordat-tx/concordat/internal/kvop"
+	"github.com/concordat-tx/concordat/internal/strictjson"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/journalpb"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
 // Limits of a branch.

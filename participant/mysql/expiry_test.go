@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 func TestEndExpired(t *testing.T) {

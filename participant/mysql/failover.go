@@ -10,11 +10,11 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 var _ sqldb.FailoverDatabase = (*manager)(nil)

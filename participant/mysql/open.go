@@ -14,12 +14,12 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 const (

@@ -7,11 +7,11 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 const sqlCensus = `SELECT p.gid, p.database, p.owner, greatest(0, extract(epoch FROM clock_timestamp() - p.prepared))::float8, max(age(p.transaction)) OVER (),

@@ -6,8 +6,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 var _ sqldb.HoldEnder = (*store)(nil)

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/internal/receipt"
 )
 
 func TestEndRuns(t *testing.T) {

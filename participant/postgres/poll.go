@@ -7,9 +7,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 const sqlPoll = `SELECT incarnation, cluster_id, EXISTS (` + sqlRunning + `),

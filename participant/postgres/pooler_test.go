@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -30,7 +30,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 func pgbouncerFor(t *testing.T, name, mode string, settings ...string) string {
 	t.Helper()
 	skip.IfMissing(t, skip.NeedsProgram("pgbouncer", "pgbouncer"))
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	must(t, err)
 	t.Cleanup(func() { _ = reservation.Close() })
 	u, err := url.Parse(server.DSN(name, name))

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // Instance is one database on one server, from a start of that server to its end.

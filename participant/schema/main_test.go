@@ -13,6 +13,7 @@ import (
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/mysql"
 	"github.com/concordat-tx/concordat/participant/postgres"
@@ -20,7 +21,6 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"

@@ -18,8 +18,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -116,7 +116,7 @@ func TestCancelOfAnUnknownKey(t *testing.T) {
 
 // Prepare retries while the service refuses connections, and succeeds once it is back.
 func TestServiceRestartsWithinTheBudget(t *testing.T) {
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	must(t, err)
 	defer reservation.Close()
 	address := fmt.Sprint("127.0.0.1:", port)

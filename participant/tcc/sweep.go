@@ -5,9 +5,9 @@ import (
 	"maps"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // abandonAfter is how long a reservation may stay open without a request, as happens if its attempt never

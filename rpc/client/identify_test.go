@@ -4,9 +4,9 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // startForeign serves a node of another cluster.

@@ -13,13 +13,17 @@ const module = "github.com/concordat-tx/concordat"
 var below = map[string][]string{
 	"fsm":         {},
 	"cluster":     {"fsm"},
-	"rpc":         {"fsm"},
-	"participant": {"rpc", "fsm"},
-	"node":        {"fsm", "cluster", "rpc"},
+	"rpc":         {"internal", "fsm"},
+	"internal":    {"rpc", "fsm"},
+	"participant": {"rpc", "internal", "fsm"},
+	"node":        {"fsm", "cluster", "rpc", "internal"},
 }
 
 // kinds are the kinds of participants.
 var kinds = []string{"postgres", "mysql", "kv", "tcc"}
+
+// localCluster starts processes of the program, so it is above every layer.
+const localCluster = "internal/localcluster"
 
 const leader = "node/internal/coordinator"
 
@@ -57,11 +61,15 @@ func forbidden(from, to string) string {
 		return ""
 	case target == "test":
 		return "tests are imported by nothing"
-	case to == "fsm/fsmpb" && (layer == "rpc" || layer == "participant"):
-		return "the log's format is kept apart from the wire's"
-	case layer == "cluster" && to == "rpc/limit": // all ports have the same limits
+	case strings.HasPrefix(from, localCluster):
 		return ""
-	case layer == "cluster" && to == "rpc/retry": // all loops back off in the same way
+	case strings.HasPrefix(to, localCluster):
+		return "only the program and tests start local clusters"
+	case to == "fsm/fsmpb" && (layer == "rpc" || layer == "internal" || layer == "participant"):
+		return "the log's format is kept apart from the wire's"
+	case layer == "cluster" && to == "internal/limit": // all ports have the same limits
+		return ""
+	case layer == "cluster" && to == "internal/retry": // all loops back off in the same way
 		return ""
 	case from == "node" && to == "participant/agent": // a node runs agents, and knows none of their kinds
 		return ""
@@ -101,11 +109,12 @@ func TestImportsPointOneWay(t *testing.T) {
 
 func TestImportRules(t *testing.T) {
 	for line, allowed := range map[string]bool{
-		"test/e2e cluster": true, "cmd/concordat participant/kv": true, "cluster fsm/fsmpb": true, "rpc/kvop rpc/pb": true, "participant/kv participant": true,
+		"test/e2e cluster": true, "cmd/concordat participant/kv": true, "cluster fsm/fsmpb": true, "internal/kvop rpc/pb": true, "participant/kv participant": true,
 		"participant/kv/lock participant/kv": true, "participant/postgres participant/internal/sqlbranch": true, "participant/kv participant/internal/store": true, "node node/internal/twophase": true,
 		"fsm rpc": false, "cluster rpc/pb": false, "rpc cluster": false, "rpc fsm/fsmpb": false, "participant cluster": false, "participant participant/kv": false,
 		"participant/internal/sqlbranch participant/postgres": false, "participant/internal/store participant/kv": false, "participant/kv participant/postgres": false, "node participant/kv": false, "node cmd/concordat": false,
 		"cmd/concordat test/support/seed": false, "node test/e2e": false, "elsewhere fsm": false,
+		"internal/explain node": false, "node internal/localcluster": false, "internal/localcluster/database participant/schema": true,
 	} {
 		from, to, _ := strings.Cut(line, " ")
 		if why := forbidden(from, to); (why == "") != allowed {

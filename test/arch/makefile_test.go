@@ -53,7 +53,7 @@ func TestSoakContinuesAfterAFailure(t *testing.T) {
 	// This stand-in for the go command lists two packages, and fails the fuzz targets of the first.
 	const fakeGo = `#!/bin/sh
 case "$*" in
-list*) echo "$PWD/fsm"; echo "$PWD/rpc/kvop" ;;
+list*) echo "$PWD/fsm"; echo "$PWD/internal/kvop" ;;
 *./fsm*) exit 1 ;;
 *) echo "passed: $*" ;;
 esac`
@@ -68,7 +68,7 @@ esac`
 	if err == nil {
 		t.Error("the soak reports success")
 	}
-	for _, want := range []string{`passed: .*rpc/kvop`, `FAIL +fuzz +\d+m\d+s .*/fuzz.log`, `ok +upgrade`, `SEED=7 PARTS='fuzz'`} {
+	for _, want := range []string{`passed: .*internal/kvop`, `FAIL +fuzz +\d+m\d+s .*/fuzz.log`, `ok +upgrade`, `SEED=7 PARTS='fuzz'`} {
 		if !regexp.MustCompile(want).Match(out) {
 			t.Errorf("the output lacks %q:\n%s", want, out)
 		}

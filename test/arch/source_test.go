@@ -90,7 +90,7 @@ var checks = map[string]struct {
 		return regexp.MustCompile(`\brand\.(N|Int\w*|Uint\w*|Float\d+|Perm|Shuffle)\(`).FindAllString(s.text, 1)
 	}, "a_test.go", "package a\nvar _ = rand." + "IntN(2)"},
 	"does not belong at the top": {func(s *source) []string {
-		top := strings.Fields("cluster cmd docs fsm node participant rpc sdk test go.mod go.sum Makefile README.md CHANGELOG.md LICENSE")
+		top := strings.Fields("cluster cmd deploy docs fsm internal node participant rpc sdk test go.mod go.sum Makefile README.md CHANGELOG.md LICENSE")
 		if name, _, _ := strings.Cut(s.path, "/"); !strings.HasPrefix(name, ".") && !slices.Contains(top, name) {
 			return []string{name}
 		}
@@ -234,7 +234,7 @@ var (
 	codeSpan   = regexp.MustCompile("`([^`\n]+)`")
 	testName   = regexp.MustCompile(`\bTest[A-Z]\w*`)
 	identifier = regexp.MustCompile(`^([A-Za-z]\w*\.)?[A-Za-z][A-Za-z0-9]*$`)
-	repoPath   = regexp.MustCompile(`^(node|fsm|participant|rpc|cluster|test|docs)/[\w./-]+$`)
+	repoPath   = regexp.MustCompile(`^(node|fsm|participant|rpc|internal|cluster|cmd|deploy|test|docs)/[\w./-]+$`)
 )
 
 // TestDocsNameWhatExists checks that renames reach the documents: every file, package,

@@ -9,7 +9,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -107,7 +107,7 @@ func (c *cluster) awaitHealthy(ctx context.Context) {
 
 // loseLeader measures the time from a fault to the first commit of a transfer that was due after it, and the
 // longest call.
-func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, fault func(context.Context, *local.Node) (began time.Time, repair func())) {
+func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, fault func(context.Context, *localcluster.Node) (began time.Time, repair func())) {
 	c.findLeader(ctx)
 	l := startLoad(ctx, s, sessions, transferRate)
 	defer l.stop()
@@ -125,14 +125,14 @@ func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, f
 	s.drain(ctx)
 }
 
-func (c *cluster) killLeader(_ context.Context, leader *local.Node) (time.Time, func()) {
+func (c *cluster) killLeader(_ context.Context, leader *localcluster.Node) (time.Time, func()) {
 	began := time.Now()
 	check(leader.Kill())
 	return began, func() { check(leader.Start()) }
 }
 
 // cutOffLeader drops the packets that the leader sends, also to the databases, and those for its ports.
-func (c *cluster) cutOffLeader(ctx context.Context, leader *local.Node) (time.Time, func()) {
+func (c *cluster) cutOffLeader(ctx context.Context, leader *localcluster.Node) (time.Time, func()) {
 	rules := fmt.Sprintf("*filter\n-A OUTPUT -m owner --gid-owner %d -j DROP\n", firstGroup+c.leader)
 	for _, address := range []string{leader.RPC, leader.Raft, leader.HTTP} {
 		_, port, _ := net.SplitHostPort(address)

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
@@ -58,7 +58,7 @@ func (c *cluster) environment() []string {
 	for _, n := range c.Nodes {
 		urls = append(urls, c.URL(n))
 	}
-	return []string{"CONCORDAT_HTTP_NODES=" + strings.Join(urls, ","), "CONCORDAT_CREDENTIALS=" + local.CredentialsIn(c.bed.dir).File(auth.Admin)}
+	return []string{"CONCORDAT_HTTP_NODES=" + strings.Join(urls, ","), "CONCORDAT_CREDENTIALS=" + localcluster.CredentialsIn(c.bed.dir).File(auth.Admin)}
 }
 
 // application is a process that transfers between two databases, in another language than Go.
@@ -67,7 +67,7 @@ func (c *cluster) environment() []string {
 // optionally the number of reads before each write. The answer is the line "committed", or an error.
 type application struct {
 	*system
-	process          *local.Process
+	process          *localcluster.Process
 	connections      []net.Conn // by caller
 	ledgers          [2]*sql.DB
 	tried, committed atomic.Int64
@@ -79,7 +79,7 @@ func (bed *testbed) startApplication(ctx context.Context, s *system, ledgers [2]
 	defer listener.Close()
 	env = append(env, fmt.Sprint("BENCH_CLIENTS=", callers), fmt.Sprint("BENCH_PORT=", listener.Addr().(*net.TCPAddr).Port))
 
-	a := &application{system: s, ledgers: ledgers, process: local.NewProcess(s.name, command[0], bed.dir, command[1:], env)}
+	a := &application{system: s, ledgers: ledgers, process: localcluster.NewProcess(s.name, command[0], bed.dir, command[1:], env)}
 	check(a.process.Start())
 	bed.atEnd(func() error {
 		if !a.process.Running() {

@@ -11,8 +11,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -20,7 +20,7 @@ import (
 // participant. Making the backlog takes longer than finishing it, so each round starts from a copy of the data.
 func backlog(ctx context.Context, b *bench) {
 	limit := fmt.Sprint(2*b.InDoubt + 10_000)
-	c := b.newTestbed("backlog").startCluster(ctx, local.Config{
+	c := b.newTestbed("backlog").startCluster(ctx, localcluster.Config{
 		ServerArgs: []string{"--max-in-flight", limit, "--max-undelivered", limit, "--max-in-flight-bytes", fmt.Sprint(1 << 30)},
 	})
 	noops, branches, start := c.startNoopPair(ctx), noopBranches(noopPair, payloadBytes)(0, 0), time.Now()
@@ -56,7 +56,7 @@ func backlog(ctx context.Context, b *bench) {
 	}
 }
 
-func (b *bench) finishBacklog(ctx context.Context, c *cluster, noops []*local.Process) {
+func (b *bench) finishBacklog(ctx context.Context, c *cluster, noops []*localcluster.Process) {
 	for _, p := range noops {
 		check(p.Start())
 	}

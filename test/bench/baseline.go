@@ -6,13 +6,13 @@ import (
 	"os"
 	"strings"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/bench/baseline"
 )
 
 // baselineNodes are three nodes and two participants of the baseline.
 type baselineNodes struct {
-	nodes, others []*local.Process
+	nodes, others []*localcluster.Process
 	clients       []baseline.Client // by node
 	echo          baseline.Client   // of the first participant
 	leader        int

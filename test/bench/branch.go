@@ -10,7 +10,7 @@ import (
 	"net/http/httptest"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
@@ -77,7 +77,7 @@ func (bed *testbed) clientWithoutCluster() *concordat.Client {
 		}
 		_, _ = io.WriteString(w, answer) // the client reports a failure
 	}))
-	client := must(concordat.NewClient(concordat.Config{Nodes: []string{server.URL}, Credentials: local.CredentialsIn(bed.dir).File(auth.Admin)}))
+	client := must(concordat.NewClient(concordat.Config{Nodes: []string{server.URL}, Credentials: localcluster.CredentialsIn(bed.dir).File(auth.Admin)}))
 	bed.atEnd(func() error { client.Close(); server.Close(); return nil })
 	return client
 }

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -28,21 +28,21 @@ const (
 
 // cluster is three nodes with clients of each.
 type cluster struct {
-	*local.Cluster
+	*localcluster.Cluster
 	bed           *testbed
-	clients       [][]*client.Client // by node
-	leader        int                // index of the node that leads
-	nodes, others []*local.Process   // others are the participants of its configuration
+	clients       [][]*client.Client      // by node
+	leader        int                     // index of the node that leads
+	nodes, others []*localcluster.Process // others are the participants of its configuration
 }
 
 // startCluster starts three nodes and the participants of cfg.
-func (s *testbed) startCluster(ctx context.Context, cfg local.Config) *cluster {
+func (s *testbed) startCluster(ctx context.Context, cfg localcluster.Config) *cluster {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	certs.CopyCA(local.CredentialsIn(s.dir))
+	certs.CopyCA(localcluster.CredentialsIn(s.dir))
 	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.Binary, s.dir, nodes, s.insecure
 	cfg.AgentsInNodes = s.agentsInNodes
-	c := &cluster{Cluster: must(local.Start(ctx, cfg)), bed: s}
+	c := &cluster{Cluster: must(localcluster.Start(ctx, cfg)), bed: s}
 	s.atEnd(c.Close)
 	for _, p := range c.Participants {
 		c.others = append(c.others, p.Process)
@@ -56,7 +56,7 @@ func (s *testbed) startCluster(ctx context.Context, cfg local.Config) *cluster {
 }
 
 // connectTo makes clients that reach only one node.
-func (s *testbed) connectTo(n *local.Node) []*client.Client {
+func (s *testbed) connectTo(n *localcluster.Node) []*client.Client {
 	return s.connect([]string{n.RPC}, rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, "tcp", n.RPC)
 	}))
@@ -88,7 +88,7 @@ func (c *cluster) atLeader() []*client.Client   { return c.clients[c.leader] }
 func (c *cluster) atFollower() []*client.Client { return c.clients[(c.leader+1)%nodes] }
 
 // startNoops starts a process with no-op participants, and waits until the cluster reaches them.
-func (c *cluster) startNoops(ctx context.Context, names ...string) *local.Process {
+func (c *cluster) startNoops(ctx context.Context, names ...string) *localcluster.Process {
 	p := c.bed.start(names[0], must(os.Executable()), noop.Role, "-listen", strings.Join(c.bed.freeAddresses(len(names)), ","),
 		"-name", strings.Join(names, ","), "-dir", c.bed.dir, "-nodes", strings.Join(c.Addresses(), ","), fmt.Sprint("-insecure=", c.bed.insecure))
 	c.awaitReachable(ctx, names...)
@@ -96,8 +96,8 @@ func (c *cluster) startNoops(ctx context.Context, names ...string) *local.Proces
 }
 
 // startNoopPair starts the participants of noopPair, each in its own process.
-func (c *cluster) startNoopPair(ctx context.Context) []*local.Process {
-	return []*local.Process{c.startNoops(ctx, noopPair[0]), c.startNoops(ctx, noopPair[1])}
+func (c *cluster) startNoopPair(ctx context.Context) []*localcluster.Process {
+	return []*localcluster.Process{c.startNoops(ctx, noopPair[0]), c.startNoops(ctx, noopPair[1])}
 }
 
 func (c *cluster) awaitReachable(ctx context.Context, names ...string) {
@@ -151,8 +151,8 @@ func noopBranches(names []string, size int) func(int, uint64) []*pb.Branch {
 var noopPair = []string{"noop-1", "noop-2"}
 
 // library returns a client of sdk/go.
-func (c *cluster) library(nodes ...*local.Node) *concordat.Client {
-	config := concordat.Config{Credentials: local.CredentialsIn(c.bed.dir).File(auth.Admin)}
+func (c *cluster) library(nodes ...*localcluster.Node) *concordat.Client {
+	config := concordat.Config{Credentials: localcluster.CredentialsIn(c.bed.dir).File(auth.Admin)}
 	for _, n := range nodes {
 		config.Nodes = append(config.Nodes, c.URL(n))
 	}

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -28,7 +28,7 @@ const (
 // etcd is three members and a client for the few gRPC calls that are needed:
 // etcd's own client would bring many dependencies for one message of two fields.
 type etcd struct {
-	members []*local.Process
+	members []*localcluster.Process
 	conns   [][]*grpc.ClientConn // by member
 	leader  int
 	value   []byte

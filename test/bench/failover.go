@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
 
@@ -23,19 +23,19 @@ const (
 // victim is a system whose leader is killed.
 type victim struct {
 	*system
-	leader func() *local.Process
+	leader func() *localcluster.Process
 	// restarted waits until a node that was killed and started again has caught up.
 	restarted func(context.Context)
 }
 
 // failover kills the leaders of Concordat and etcd under load.
 func failover(ctx context.Context, b *bench) {
-	c := b.newTestbed("concordat").startCluster(ctx, local.Config{})
+	c := b.newTestbed("concordat").startCluster(ctx, localcluster.Config{})
 	c.startNoops(ctx, noopPair...)
 	clients := c.bed.connect(c.Addresses())
 	concordat := victim{
 		system: c.system("concordat", func() []*client.Client { return clients }, pids(), noopBranches(noopPair, payloadBytes)),
-		leader: func() *local.Process { return c.nodes[c.leader] }, restarted: c.awaitCaughtUp,
+		leader: func() *localcluster.Process { return c.nodes[c.leader] }, restarted: c.awaitCaughtUp,
 	}
 	for round := range 2 * b.Rounds { // the election's timeouts are random
 		b.turn(round)
@@ -53,7 +53,7 @@ func failover(ctx context.Context, b *bench) {
 	for range b.Rounds {
 		b.killUnderLoad(ctx, victim{
 			system: &system{name: "etcd", do: e.putAnywhere, findLeader: e.findLeader},
-			leader: func() *local.Process { return e.members[e.leader] },
+			leader: func() *localcluster.Process { return e.members[e.leader] },
 			restarted: func(ctx context.Context) {
 				until(ctx, "the member of etcd accepts puts again", func(ctx context.Context) (bool, error) { return true, e.putAtLeader(ctx, 0, 0) })
 			},

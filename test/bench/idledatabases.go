@@ -7,7 +7,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
@@ -38,10 +38,10 @@ func idleDatabases(ctx context.Context, b *bench) {
 	b.atEnd(func() error { return observer.Close(context.Background()) })
 	must(observer.Exec(ctx, "CREATE EXTENSION pg_stat_statements"))
 
-	cfg := local.Config{Databases: map[string]local.Database{}}
+	cfg := localcluster.Config{Databases: map[string]localcluster.Database{}}
 	for i := range b.Databases {
 		name, db := fmt.Sprint("tenant-", i+1), must(server.NewDatabase(ctx))
-		cfg.Participants, cfg.Databases[name] = append(cfg.Participants, name), local.Database{Kind: "postgres", DSN: server.DSN(db, db)}
+		cfg.Participants, cfg.Databases[name] = append(cfg.Participants, name), localcluster.Database{Kind: "postgres", DSN: server.DSN(db, db)}
 	}
 	bed := b.newTestbed(idleDatabasesName)
 	bed.agentsInNodes = true

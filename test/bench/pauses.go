@@ -8,7 +8,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
@@ -27,11 +27,11 @@ const (
 // PostgreSQL and MariaDB fail meanwhile.
 func pauses(ctx context.Context, b *bench) {
 	servers := [2]*server{b.postgres(), b.mariaDB(ctx, "--log-bin=changes", "--sync-binlog=1")}
-	cfg := local.Config{Participants: ledgers[:], Databases: map[string]local.Database{}}
+	cfg := localcluster.Config{Participants: ledgers[:], Databases: map[string]localcluster.Database{}}
 	var pools [2]*sql.DB
 	for i, db := range servers {
 		dsn := db.createLedger(ctx)
-		cfg.Databases[ledgers[i]], pools[i] = local.Database{Kind: db.agent, DSN: dsn}, must(sql.Open(db.driver, dsn))
+		cfg.Databases[ledgers[i]], pools[i] = localcluster.Database{Kind: db.agent, DSN: dsn}, must(sql.Open(db.driver, dsn))
 		b.atEnd(pools[i].Close)
 		pools[i].SetMaxIdleConns(sessions)
 	}

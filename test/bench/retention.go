@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/backup"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 // maxMemory is what a node may need at full retention, in MiB.
@@ -23,7 +23,7 @@ const maxMemory = 300
 // retention measures nodes that keep as many finished transactions and outcomes as their limits allow: under load,
 // and while one restarts. The outcomes come from a backup, which is much faster to fill than a cluster.
 func retention(ctx context.Context, b *bench) {
-	c := b.newTestbed("retention").startCluster(ctx, local.Config{ServerArgs: []string{"--retention-outcomes", strconv.Itoa(b.Outcomes)}})
+	c := b.newTestbed("retention").startCluster(ctx, localcluster.Config{ServerArgs: []string{"--retention-outcomes", strconv.Itoa(b.Outcomes)}})
 	file := filepath.Join(b.Dir, "backup")
 	must(output(ctx, ".", b.Binary, "backup", file, "--nodes", c.Nodes[c.leader].RPC))
 	for _, n := range c.Nodes {
@@ -50,7 +50,7 @@ func retention(ctx context.Context, b *bench) {
 		c.findLeader(ctx)
 		follower := c.nodes[(c.leader+1)%nodes]
 		check(follower.Kill())
-		restart := peakMemory(ctx, []*local.Process{follower}, func() {
+		restart := peakMemory(ctx, []*localcluster.Process{follower}, func() {
 			killed := time.Now()
 			check(follower.Start())
 			c.awaitCaughtUp(ctx)
@@ -83,7 +83,7 @@ func withOutcomes(file string, n int) *fsm.Machine {
 }
 
 // peakMemory returns the most MiB that one of the processes has while f runs, without file-backed pages.
-func peakMemory(ctx context.Context, processes []*local.Process, f func()) (peak float64) {
+func peakMemory(ctx context.Context, processes []*localcluster.Process, f func()) (peak float64) {
 	ctx, cancel := context.WithCancel(ctx)
 	var sampler sync.WaitGroup
 	defer sampler.Wait()

@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
@@ -97,10 +97,10 @@ func (l *serializableLedgers) compare(ctx context.Context, condition string, len
 
 func (b *bench) startSerializableLedgers(ctx context.Context, servers [2]*server) *serializableLedgers {
 	l := &serializableLedgers{bench: b, servers: servers}
-	cfg := local.Config{Participants: ledgers[:], Databases: map[string]local.Database{}}
+	cfg := localcluster.Config{Participants: ledgers[:], Databases: map[string]localcluster.Database{}}
 	for i, db := range servers {
 		dsn := db.createLedgerOf(ctx, manyRows)
-		cfg.Databases[ledgers[i]] = local.Database{Kind: db.agent, DSN: dsn}
+		cfg.Databases[ledgers[i]] = localcluster.Database{Kind: db.agent, DSN: dsn}
 		l.pools[i] = b.openPool(db, dsn)
 		l.wrapped[i] = concordat.WrapDB(l.pools[i])
 		must(l.pools[i].ExecContext(ctx, db.analyze+" acct"))

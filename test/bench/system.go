@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -91,8 +91,8 @@ func (b *bench) newTestbed(name string) *testbed {
 	return s
 }
 
-func (s *testbed) start(name, program string, args ...string) *local.Process {
-	p := local.NewProcess(name, program, s.dir, args, nil)
+func (s *testbed) start(name, program string, args ...string) *localcluster.Process {
+	p := localcluster.NewProcess(name, program, s.dir, args, nil)
 	check(p.Start())
 	s.atEnd(func() error { return p.Stop(10 * time.Second) })
 	return p
@@ -101,7 +101,7 @@ func (s *testbed) start(name, program string, args ...string) *local.Process {
 // freeAddresses returns loopback addresses that are reserved until the experiment ends.
 func (b *bench) freeAddresses(n int) (found []string) {
 	for range n {
-		port, reservation, err := local.ReservePort()
+		port, reservation, err := localcluster.ReservePort()
 		check(err)
 		b.atEnd(reservation.Close)
 		found = append(found, fmt.Sprint("127.0.0.1:", port))
@@ -149,7 +149,7 @@ func sleep(ctx context.Context, d time.Duration) {
 }
 
 // pids returns the process ids at the time of each call.
-func pids(list ...*local.Process) func() []int {
+func pids(list ...*localcluster.Process) func() []int {
 	return func() (ids []int) {
 		for _, p := range list {
 			ids = append(ids, p.PID())

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/rpc/kvop"
+	"github.com/concordat-tx/concordat/internal/kvop"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -15,7 +15,7 @@ var kvPair = []string{"accounts", "payments"}
 
 // submit measures submitted transactions over no-op and KV participants, beside the reference systems.
 func submit(ctx context.Context, b *bench) {
-	c := b.newTestbed("concordat").startCluster(ctx, local.Config{Participants: kvPair})
+	c := b.newTestbed("concordat").startCluster(ctx, localcluster.Config{Participants: kvPair})
 	noops := pids(c.startNoopPair(ctx)...)
 	kv := func(name string, key func(caller int, number uint64) uint64) *system {
 		return c.system(name, c.atLeader, pids(c.others...), func(caller int, number uint64) []*pb.Branch {
@@ -48,7 +48,7 @@ func submit(ctx context.Context, b *bench) {
 
 // idle measures three nodes with four participants, after some transactions.
 func idle(ctx context.Context, b *bench) {
-	c := b.newTestbed("idle").startCluster(ctx, local.Config{Participants: kvPair})
+	c := b.newTestbed("idle").startCluster(ctx, localcluster.Config{Participants: kvPair})
 	s := c.system("concordat", c.atLeader, pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes))
 	b.warmUp(ctx, s, 1, b.Warmup)
 	b.turn(0)
@@ -65,7 +65,7 @@ func idle(ctx context.Context, b *bench) {
 
 // scale measures transactions with more branches and with larger payloads, once each.
 func scale(ctx context.Context, b *bench) {
-	c := b.newTestbed("scale").startCluster(ctx, local.Config{})
+	c := b.newTestbed("scale").startCluster(ctx, localcluster.Config{})
 	var names []string
 	for i := range fsm.MaxBranches {
 		names = append(names, fmt.Sprintf("noop-%02d", i+1))
@@ -85,7 +85,7 @@ func tlsCost(ctx context.Context, b *bench) {
 	start := func(name string) *system {
 		bed := b.newTestbed(name)
 		bed.insecure = name == withoutTLS
-		c := bed.startCluster(ctx, local.Config{})
+		c := bed.startCluster(ctx, localcluster.Config{})
 		return c.system(name, c.atLeader, pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes))
 	}
 	with, without := start(withTLS), start(withoutTLS)

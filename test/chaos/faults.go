@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -116,7 +116,7 @@ func nodesExcept(id string) []string {
 
 // awaitLeader is like MustLead, but tolerates processes that have exited.
 func (c *testbed) awaitLeader() string {
-	var leads *local.Node
+	var leads *localcluster.Node
 	eventually.Within(c.T, recoveryTimeout, "a node leads", func() bool {
 		leads = c.AskForLeader(c.T.Context(), c.Client)
 		return leads != nil

@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -45,7 +45,7 @@ func removeNode(c *testbed, f *fault) {
 
 // grow adds two nodes on the target's host, and removes them again.
 func grow(c *testbed, f *fault) {
-	var added []*local.Process
+	var added []*localcluster.Process
 	for i := len(nodes) + 1; i <= len(nodes)+2; i++ {
 		id, at := fmt.Sprint("n", i), func(port int) string { return fmt.Sprint(c.network.Host(f.target), ":", port+i) }
 		added = append(added, c.startNode(id, f.target, []string{
@@ -65,7 +65,7 @@ func grow(c *testbed, f *fault) {
 }
 
 // startNode starts an additional process in the network namespace of host.
-func (c *testbed) startNode(name, host string, args []string) *local.Process {
+func (c *testbed) startNode(name, host string, args []string) *localcluster.Process {
 	return c.startExtra(name, slices.Concat(c.network.Prefix(host), []string{c.binary}, args))
 }
 

@@ -20,8 +20,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -54,8 +54,8 @@ type testbed struct {
 	start          int64 // from load.Now
 	network        *sandbox.Network
 	disks          map[string]*sandbox.Disk
-	runner         *load.Client     // funds the accounts and does the final reads
-	clients        []*local.Process // generate the load
+	runner         *load.Client            // funds the accounts and does the final reads
+	clients        []*localcluster.Process // generate the load
 	clientsStarted int
 	journalsRead   map[string]int64     // the offset of newCommits in each journal
 	initial        map[string]resources // before the load, by process
@@ -80,7 +80,7 @@ func startTestbed(t *testing.T, binary, dir string, seed uint64, problem func(st
 		must(t, err)
 		t.Cleanup(func() { must(t, c.disks[child].Close()) })
 	}
-	c.Cluster = cluster.Plan(t, local.Config{Binary: binary, Dir: dir, Participants: participants, Host: c.network.Host})
+	c.Cluster = cluster.Plan(t, localcluster.Config{Binary: binary, Dir: dir, Participants: participants, Host: c.network.Host})
 	for _, p := range c.Processes() {
 		c.place(p)
 	}
@@ -106,7 +106,7 @@ func startTestbed(t *testing.T, binary, dir string, seed uint64, problem func(st
 }
 
 // place makes p run in its network namespace.
-func (c *testbed) place(p *local.Process) {
+func (c *testbed) place(p *localcluster.Process) {
 	prefix := c.network.Prefix(p.Name)
 	var args []string
 	if slices.Contains(participants, p.Name) {
@@ -118,20 +118,20 @@ func (c *testbed) place(p *local.Process) {
 	}
 }
 
-func (c *testbed) process(child string) *local.Process {
+func (c *testbed) process(child string) *localcluster.Process {
 	return c.Processes()[slices.Index(children, child)]
 }
 
 // startExtra starts a process that is not part of the cluster's plan, and kills it when the test ends.
-func (c *testbed) startExtra(name string, commandLine []string, env ...string) *local.Process {
-	p := local.NewProcess(name, commandLine[0], c.Dir, commandLine[1:], env)
+func (c *testbed) startExtra(name string, commandLine []string, env ...string) *localcluster.Process {
+	p := localcluster.NewProcess(name, commandLine[0], c.Dir, commandLine[1:], env)
 	c.Restart(p)
 	c.T.Cleanup(func() { _ = p.Kill() }) // it may have exited
 	return p
 }
 
 // startClient starts a client with a new name and a new journal.
-func (c *testbed) startClient() *local.Process {
+func (c *testbed) startClient() *localcluster.Process {
 	c.clientsStarted++
 	name := fmt.Sprint("c", c.clientsStarted)
 	return c.startExtra(name, []string{"/proc/self/exe"}, load.Environment(load.Config{
@@ -257,7 +257,7 @@ func (c *testbed) metric(ctx context.Context, child, prefix string) (sum float64
 func (c *testbed) poll(timeout time.Duration, try func(context.Context) error) (last error) {
 	ctx, cancel := context.WithTimeout(c.T.Context(), timeout)
 	defer cancel()
-	_ = local.Poll(ctx, func() bool {
+	_ = localcluster.Poll(ctx, func() bool {
 		if err := try(ctx); err == nil || last == nil || ctx.Err() == nil {
 			last = err
 		}

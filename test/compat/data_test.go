@@ -19,7 +19,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -45,14 +45,14 @@ func (s *seatService) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // config has no TLS, because certificates in a fixture would expire.
-func config(t *testing.T, seats *seatService) local.Config {
+func config(t *testing.T, seats *seatService) localcluster.Config {
 	server := httptest.NewServer(seats)
 	t.Cleanup(server.Close)
 	dir := t.TempDir()
 
-	return local.Config{
+	return localcluster.Config{
 		Dir: dir, Insecure: true, Participants: []string{"payments", "seats"},
-		Databases:  map[string]local.Database{"seats": {Kind: "http", Args: []string{"--url", server.URL, "--data-dir", filepath.Join(dir, "seats")}}},
+		Databases:  map[string]localcluster.Database{"seats": {Kind: "http", Args: []string{"--url", server.URL, "--data-dir", filepath.Join(dir, "seats")}}},
 		Env:        []string{"CONCORDAT_HTTP_SECRET=a secret of the tests, long enough"},
 		ServerArgs: []string{"--snapshot-threshold", "20", "--snapshot-interval", "200ms"},
 	}
@@ -85,7 +85,7 @@ func recordData(t *testing.T) []byte {
 		commit(t, c, booking(fmt.Sprint("finished-", i), "finished", pb.Wait_COMPLETED))
 	}
 	eventually.True(t, "every node has a snapshot", func() bool {
-		return !slices.ContainsFunc(c.Nodes, func(n *local.Node) bool {
+		return !slices.ContainsFunc(c.Nodes, func(n *localcluster.Node) bool {
 			found, _ := filepath.Glob(filepath.Join(c.Dir, n.ID, "snapshots", "*[0-9]", "state.bin")) // the pattern is valid
 			return len(found) == 0
 		})
@@ -111,7 +111,7 @@ func recordData(t *testing.T) []byte {
 		c.Kill(p)
 		must(t, os.Remove(p.Log))
 	}
-	must(t, os.RemoveAll(string(local.CredentialsIn(c.Dir)))) // the unused key of the tests' CA
+	must(t, os.RemoveAll(string(localcluster.CredentialsIn(c.Dir)))) // the unused key of the tests' CA
 
 	var archive bytes.Buffer
 	writer := zip.NewWriter(&archive)

@@ -9,7 +9,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -18,7 +18,7 @@ import (
 // Every action is refused for a viewer, and done and recorded for an operator.
 func TestActions(t *testing.T) {
 	t.Parallel()
-	f := start(t, local.Config{})
+	f := start(t, localcluster.Config{})
 	f.leaveInDoubt("stuck")
 	viewer, operator := f.openNode(f.Follower(), "viewer/bob"), f.openNode(f.Follower(), "operator/ann")
 	act := func(view, action, method string) {
@@ -75,7 +75,7 @@ func TestActions(t *testing.T) {
 		files, _ = filepath.Glob(filepath.Join(downloads, "*.backup"))
 		return len(files) == 1
 	})
-	f = fixture{cluster.Plan(t, local.Config{Nodes: 1}), t}
+	f = fixture{cluster.Plan(t, localcluster.Config{Nodes: 1}), t}
 	restore := exec.Command(cluster.Program("concordat"), "restore", files[0], "--id", "n1", "--data-dir", filepath.Join(f.Dir, "n1"))
 	restore.Stderr = os.Stderr
 	must(t, restore.Run())

@@ -5,7 +5,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 // replay feeds the page the responses of three nodes at the seconds 1 to 9, and describes its chart. The cluster
@@ -32,7 +32,7 @@ const replay = `Promise.all([import('./cluster.js'), import('./chart.js')]).then
 
 func TestChartsAtFailover(t *testing.T) {
 	t.Parallel()
-	f := start(t, local.Config{Nodes: 1})
+	f := start(t, localcluster.Config{Nodes: 1})
 	p := open(t, f.URL(f.Nodes[0])) // without a session, the page gets no responses of its own
 	for _, c := range []struct {
 		name           string

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/time/rate"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -37,7 +37,7 @@ func TestCost(t *testing.T) {
 	if *window == 0 {
 		t.Skip("run make soak PARTS=console-cost")
 	}
-	f := start(t, local.Config{})
+	f := start(t, localcluster.Config{})
 	leader := f.MustLead()
 	p := f.openNode(leader, "operator/ann")
 	commits, stop := f.load()

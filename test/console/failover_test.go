@@ -11,7 +11,7 @@ import (
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/chromedp"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -20,7 +20,7 @@ import (
 // The leader is killed while it serves one page and 'concordat ui' serves another.
 func TestFailover(t *testing.T) {
 	t.Parallel()
-	f := start(t, local.Config{})
+	f := start(t, localcluster.Config{})
 	ui := f.openUI()
 	leader := f.MustLead()
 	direct := open(t, f.URL(leader))
@@ -48,7 +48,7 @@ func TestFailover(t *testing.T) {
 	}
 	direct.press(fmt.Sprintf(`.notice [href*="%s"]`, next.HTTP))
 	token := f.signIn(direct, "viewer/bob")
-	last := f.Nodes[slices.IndexFunc(f.Nodes, func(n *local.Node) bool { return n != leader && n != next })]
+	last := f.Nodes[slices.IndexFunc(f.Nodes, func(n *localcluster.Node) bool { return n != leader && n != next })]
 	direct.do(chromedp.Navigate(f.URL(last)))
 	f.signIn(direct, "viewer/eve")
 	direct.do(chromedp.Navigate(f.URL(next)))
@@ -82,10 +82,10 @@ func (p *page) awaitChecks() {
 
 // openDemo starts the demo without --keep and opens its link. If the machine is too busy to do that before the
 // demo's audit, it starts another demo.
-func openDemo(t *testing.T) (p *page, demo *local.Process) {
+func openDemo(t *testing.T) (p *page, demo *localcluster.Process) {
 	p = open(t, "about:blank")
 	eventually.Within(t, 3*cluster.Patience, "the link is opened in time", func() (inTime bool) {
-		process := local.NewProcess("demo", cluster.Program("concordat"), t.TempDir(), []string{"demo"}, nil)
+		process := localcluster.NewProcess("demo", cluster.Program("concordat"), t.TempDir(), []string{"demo"}, nil)
 		must(t, process.Start())
 		t.Cleanup(func() { must(t, process.Stop(cluster.Patience)) })
 		demo = process

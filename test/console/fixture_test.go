@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -21,13 +21,13 @@ type fixture struct {
 	t *testing.T
 }
 
-func start(t *testing.T, cfg local.Config) fixture {
+func start(t *testing.T, cfg localcluster.Config) fixture {
 	cfg.Participants = append(cfg.Participants, "seats", "payments")
 	return fixture{cluster.Start(t, cfg), t}
 }
 
 // printed waits until the output of a process matches pattern, and returns the first group.
-func printed(t *testing.T, process *local.Process, pattern string) string {
+func printed(t *testing.T, process *localcluster.Process, pattern string) string {
 	var match []string
 	eventually.True(t, process.Name+" prints "+pattern, func() bool {
 		output, _ := os.ReadFile(process.Log)
@@ -47,7 +47,7 @@ func (f fixture) openUI() *page {
 }
 
 // openNode opens the console of a node and signs in.
-func (f fixture) openNode(n *local.Node, identity string) *page {
+func (f fixture) openNode(n *localcluster.Node, identity string) *page {
 	p := open(f.t, f.URL(n))
 	f.signIn(p, identity)
 	return p

@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -39,7 +39,7 @@ func (f fixture) reportBookings() {
 func TestInteractive(t *testing.T) {
 	t.Parallel()
 	const markup = `<img src=x onerror=alert(1)>`
-	f := start(t, local.Config{Nodes: 1})
+	f := start(t, localcluster.Config{Nodes: 1})
 	f.reportRollback("hostile", &pb.Report{Name: markup})
 	f.reportBookings()
 	p := f.openNode(f.Nodes[0], "viewer/ann")

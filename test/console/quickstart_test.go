@@ -4,7 +4,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -18,7 +18,7 @@ func startQuickstart(t *testing.T) (link, rolledBack string) {
 	// Descriptor 3 is closed if the test dies. The script would otherwise wait for Ctrl-C for ever.
 	const command = `{ read -u 3; kill 0; } & exec docs/examples/quickstart/run.sh`
 	env := []string{"PATH=" + cluster.Program("") + ":" + os.Getenv("PATH"), "TMPDIR=" + dbserver.OpenTemp(t)}
-	script := local.NewProcess("quickstart", "bash", t.TempDir(), []string{"-c", command}, env)
+	script := localcluster.NewProcess("quickstart", "bash", t.TempDir(), []string{"-c", command}, env)
 	must(t, script.Start())
 	t.Cleanup(func() { must(t, script.Stop(cluster.Patience)) })
 	return printed(t, script, `(http://\S+)\n`), printed(t, script, `transaction (\S+) rolled back`)

@@ -8,7 +8,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -32,7 +32,7 @@ func TestScreenshots(t *testing.T) {
 		p.save(filepath.Join(*screenshots, name), chromedp.CaptureScreenshot())
 	}
 	t.Run("console", func(t *testing.T) {
-		f := start(t, local.Config{Participants: []string{"profiles"}})
+		f := start(t, localcluster.Config{Participants: []string{"profiles"}})
 		f.leaveInDoubt("booking-42", put("profiles", "a"))
 		p := f.openNode(f.Follower(), "operator/ann")
 		p.visit("transaction?id=booking-42", "seats has applied", "The leader cannot reach it")

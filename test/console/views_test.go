@@ -13,7 +13,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -23,7 +23,7 @@ import (
 
 func TestViews(t *testing.T) {
 	t.Parallel()
-	f := start(t, local.Config{ServerArgs: []string{"--alert-after", "1s"}})
+	f := start(t, localcluster.Config{ServerArgs: []string{"--alert-after", "1s"}})
 	for i := range 30 {
 		f.run(fmt.Sprintf("booking-%02d", i), put("seats", "a"), put("payments", "a"))
 	}
@@ -119,8 +119,8 @@ func TestLocks(t *testing.T) {
 	must(t, err)
 	_, err = session.Exec(t.Context(), "CREATE TABLE account AS SELECT 0 AS amount")
 	must(t, err)
-	f := start(t, local.Config{
-		Nodes: 1, Participants: []string{"ledger"}, Databases: map[string]local.Database{"ledger": {Kind: "postgres", DSN: server.DSN(name, name)}},
+	f := start(t, localcluster.Config{
+		Nodes: 1, Participants: []string{"ledger"}, Databases: map[string]localcluster.Database{"ledger": {Kind: "postgres", DSN: server.DSN(name, name)}},
 	})
 	t.Cleanup(background.Wait)
 	p := f.openNode(f.Nodes[0], "operator/ann")
@@ -186,7 +186,7 @@ func TestHostileText(t *testing.T) {
 	const markup = `<img src=x onerror=alert(1)><script>alert(1)</script>`
 	const hostile, shown = markup + "\u202e\u200f", markup + `\u202e\u200f`
 	long := strings.Repeat("W", 10_000)
-	f := start(t, local.Config{Nodes: 1, Insecure: true})
+	f := start(t, localcluster.Config{Nodes: 1, Insecure: true})
 	f.run("result", cluster.Branch("seats", `{"op":"put","key":"a","value":"`+hostile+long[:100]+`"},{"op":"get","key":"a"}`))
 	reason := hostile + long[:400]
 	_, err := f.Client.Abort(access.WithReason(t.Context(), reason), &pb.AbortRequest{Id: "reason", Message: reason})

@@ -11,7 +11,7 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -21,7 +21,7 @@ func (h *harness) election(point string) []*tx {
 	h.T.Helper()
 	txs := h.workload()
 	leader := h.MustLead()
-	var others []*local.Process
+	var others []*localcluster.Process
 	for _, n := range h.others(leader) {
 		h.arm(n.Process, point)
 		others = append(others, n.Process)
@@ -170,7 +170,7 @@ func TestVoteIsNeverTorn(t *testing.T) {
 }
 
 // vote reads Raft's current term and last vote from the log store of a stopped node.
-func (h *harness) vote(n *local.Node) (current, term uint64, candidate string) {
+func (h *harness) vote(n *localcluster.Node) (current, term uint64, candidate string) {
 	h.T.Helper()
 	store, err := raftboltdb.New(raftboltdb.Options{Path: filepath.Join(h.Dir, n.ID, "raft.db"), BoltOptions: &bbolt.Options{ReadOnly: true}})
 	if err != nil {

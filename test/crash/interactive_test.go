@@ -15,11 +15,11 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -37,7 +37,7 @@ func (c testCase) interactive() bool {
 
 // database is a PostgreSQL database and its agent.
 type database struct {
-	agent *local.Process
+	agent *localcluster.Process
 	pool  *pgxpool.Pool
 	// asAgent has a connection to each node, with the agent's identity.
 	asAgent map[string]*rpc.Conn
@@ -72,11 +72,11 @@ func startInteractiveHarness(t *testing.T) *harness {
 		t.Cleanup(func() { _ = conn.Close() })
 		db.asAgent[n.ID] = conn
 	}
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	must(err)
 	t.Cleanup(func() { _ = reservation.Close() })
 	args := []string{"agent", "postgres", "--name", ledger, "--listen", fmt.Sprintf("127.0.0.1:%d", port), "--nodes", strings.Join(h.Addresses(), ",")}
-	db.agent = local.NewProcess(ledger, cluster.Program("concordat"), h.Dir, args, []string{failpoint.DirVariable + "=" + h.points, "CONCORDAT_DSN=" + dsn})
+	db.agent = localcluster.NewProcess(ledger, cluster.Program("concordat"), h.Dir, args, []string{failpoint.DirVariable + "=" + h.points, "CONCORDAT_DSN=" + dsn})
 	t.Cleanup(func() { _ = db.agent.Kill() })
 	h.db = db
 	h.restartExited()

@@ -29,7 +29,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -69,7 +69,7 @@ const withoutTLS = "CONCORDAT_INSECURE=true"
 func newHarness(t *testing.T, env ...string) *harness {
 	t.Helper()
 	points := t.TempDir()
-	h := &harness{points: points, direct: map[string]*rpc.Conn{}, Cluster: cluster.Plan(t, local.Config{
+	h := &harness{points: points, direct: map[string]*rpc.Conn{}, Cluster: cluster.Plan(t, localcluster.Config{
 		Participants: []string{seats, payments}, Env: append(env, failpoint.DirVariable+"="+points),
 		Insecure:        slices.Contains(env, withoutTLS),
 		ServerArgs:      []string{"--snapshot-threshold", "60", "--snapshot-interval", "200ms", "--trailing-logs", "20"},
@@ -123,7 +123,7 @@ func (h *harness) file(pid int, what string) string {
 func armedAt(point string) string { return failpoint.Variable + "=" + point }
 
 // arm sets the crash point of a running process and waits for its acknowledgement.
-func (h *harness) arm(p *local.Process, point string) {
+func (h *harness) arm(p *localcluster.Process, point string) {
 	h.T.Helper()
 	if err := h.tryArm(p, point); err != nil {
 		h.T.Fatal(err)
@@ -131,13 +131,13 @@ func (h *harness) arm(p *local.Process, point string) {
 }
 
 // disarm clears the crash points of the processes. A process may still crash before it is disarmed.
-func (h *harness) disarm(list ...*local.Process) {
+func (h *harness) disarm(list ...*localcluster.Process) {
 	for _, p := range list {
 		_ = h.tryArm(p, "")
 	}
 }
 
-func (h *harness) tryArm(p *local.Process, point string) error {
+func (h *harness) tryArm(p *localcluster.Process, point string) error {
 	name := h.file(p.PID(), "arm")
 	if err := errors.Join(os.WriteFile(name+".new", []byte(point), 0o600), os.Rename(name+".new", name)); err != nil {
 		return err
@@ -167,7 +167,7 @@ func catches(pid int, sig syscall.Signal) bool {
 }
 
 // crashedAt returns the point at which p crashed, or "" if p is running.
-func (h *harness) crashedAt(p *local.Process) string {
+func (h *harness) crashedAt(p *localcluster.Process) string {
 	if p.Running() {
 		return ""
 	}
@@ -180,7 +180,7 @@ func (h *harness) crashedAt(p *local.Process) string {
 }
 
 // awaitCrash waits until one of the victims has crashed at point, and returns it.
-func (h *harness) awaitCrash(point string, victims ...*local.Process) *local.Process {
+func (h *harness) awaitCrash(point string, victims ...*localcluster.Process) *localcluster.Process {
 	h.T.Helper()
 	for deadline := time.Now().Add(cluster.Patience); time.Now().Before(deadline); time.Sleep(pollInterval) {
 		for _, p := range victims {
@@ -197,6 +197,6 @@ func (h *harness) awaitCrash(point string, victims ...*local.Process) *local.Pro
 	return victims[0]
 }
 
-func (h *harness) others(except *local.Node) []*local.Node {
-	return slices.DeleteFunc(slices.Clone(h.Nodes), func(n *local.Node) bool { return n == except })
+func (h *harness) others(except *localcluster.Node) []*localcluster.Node {
+	return slices.DeleteFunc(slices.Clone(h.Nodes), func(n *localcluster.Node) bool { return n == except })
 }

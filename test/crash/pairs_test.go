@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -53,7 +53,7 @@ func (c testCase) needsSetup() bool {
 // pair runs one round and returns the number of processes that crashed.
 func (h *harness) pair(a, b testCase) (died int) {
 	h.T.Helper()
-	victims := map[*local.Process]string{}
+	victims := map[*localcluster.Process]string{}
 	for _, c := range []testCase{a, b} {
 		p := h.victim(c.role)
 		if c.role == "participant" && seed.Rand.IntN(2) == 0 {

@@ -16,8 +16,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -138,7 +138,7 @@ func (h *harness) runCase(c testCase) []*tx {
 	victim := h.victim(c.role)
 	via := victim.Name // the node to call
 	if !c.at("node.") && c.role != "follower" {
-		via = h.Nodes[slices.IndexFunc(h.Nodes, func(n *local.Node) bool { return n.Process != victim })].ID
+		via = h.Nodes[slices.IndexFunc(h.Nodes, func(n *localcluster.Node) bool { return n.Process != victim })].ID
 	}
 	step := h.workload
 	switch {
@@ -155,7 +155,7 @@ func (h *harness) runCase(c testCase) []*tx {
 }
 
 // backlog leaves a decision undelivered to a new leader, which is victim if that is a node, and then runs the workload.
-func (h *harness) backlog(victim *local.Process) []*tx {
+func (h *harness) backlog(victim *localcluster.Process) []*tx {
 	h.round++
 	x, paused := h.transaction("abort", "", ""), h.Participants[payments]
 	x.req.Timeout = durationpb.New(fsm.MinTimeout)
@@ -173,7 +173,7 @@ func (h *harness) backlog(victim *local.Process) []*tx {
 }
 
 // keepRole extends step: if an election has taken the role from victim before its crash, it gets the role back.
-func (h *harness) keepRole(victim *local.Process, role string, step func() []*tx) func() []*tx {
+func (h *harness) keepRole(victim *localcluster.Process, role string, step func() []*tx) func() []*tx {
 	pid := victim.PID()
 	return func() []*tx {
 		txs := step()
@@ -189,7 +189,7 @@ func (h *harness) keepRole(victim *local.Process, role string, step func() []*tx
 }
 
 // victim returns a process that has the role.
-func (h *harness) victim(role string) *local.Process {
+func (h *harness) victim(role string) *localcluster.Process {
 	switch role {
 	case "leader":
 		return h.MustLead().Process
@@ -200,14 +200,14 @@ func (h *harness) victim(role string) *local.Process {
 }
 
 // crashAt arms victim and calls untilCrash.
-func (h *harness) crashAt(victim *local.Process, point string, step func() []*tx) []*tx {
+func (h *harness) crashAt(victim *localcluster.Process, point string, step func() []*tx) []*tx {
 	h.T.Helper()
 	h.arm(victim, point)
 	return h.untilCrash(victim, point, step)
 }
 
 // untilCrash repeats step until the armed victim crashes, restarts it, and returns the transactions that ran.
-func (h *harness) untilCrash(victim *local.Process, point string, step func() []*tx) []*tx {
+func (h *harness) untilCrash(victim *localcluster.Process, point string, step func() []*tx) []*tx {
 	h.T.Helper()
 	return h.during(step, func() {
 		h.awaitCrash(point, victim)
@@ -273,7 +273,7 @@ func (h *harness) transfer(to string) {
 }
 
 // leaderNow returns the leader or nil. Unlike MustLead, it may be called from any goroutine.
-func (h *harness) leaderNow() *local.Node {
+func (h *harness) leaderNow() *localcluster.Node {
 	cl, err := h.Cluster.Cluster.Client() // a new one does not wait to reconnect to a restarted node
 	if err != nil {
 		return nil
@@ -284,7 +284,7 @@ func (h *harness) leaderNow() *local.Node {
 
 // followerNow returns the id of a running follower, or "" if there is none.
 func (h *harness) followerNow() string {
-	list := slices.DeleteFunc(h.others(h.leaderNow()), func(n *local.Node) bool { return !n.Running() })
+	list := slices.DeleteFunc(h.others(h.leaderNow()), func(n *localcluster.Node) bool { return !n.Running() })
 	if len(list) == 0 {
 		return ""
 	}

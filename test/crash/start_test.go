@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -26,12 +26,12 @@ func (c testCase) firstStart() bool {
 // firstStart starts a new cluster in which a process dies at the point.
 func (h *harness) firstStart(c testCase) {
 	h.T.Helper()
-	armed := []*local.Process{h.Nodes[0].Process}
+	armed := []*localcluster.Process{h.Nodes[0].Process}
 	switch {
 	case strings.Contains(c.point, ".announce."): // which node leads is not known yet
 		armed = append(armed, h.Nodes[1].Process, h.Nodes[2].Process)
 	case c.at("participant."):
-		armed = []*local.Process{h.Participants[seats].Process}
+		armed = []*localcluster.Process{h.Participants[seats].Process}
 	}
 	first := c.point
 	if c.at("node.store.drop.") { // needs a half-created store
@@ -121,7 +121,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 	h.T.Helper()
 	h.spares++
 	name, restored := fmt.Sprintf("spare-%d", h.spares), c.at("participant.incarnation.")
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	if err != nil {
 		h.T.Fatal(err)
 	}
@@ -132,7 +132,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 		"--nodes", strings.Join(h.Addresses(), ","),
 	}
 	env := []string{failpoint.DirVariable + "=" + h.points}
-	p := local.NewProcess(name, cluster.Program("concordat"), h.Dir, args, env)
+	p := localcluster.NewProcess(name, cluster.Program("concordat"), h.Dir, args, env)
 	if restored {
 		h.Restart(p)
 		eventually.True(h.T, name+" is registered", func() bool {
@@ -140,7 +140,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 			return err == nil && strings.Contains(fmt.Sprint(list), name)
 		})
 		h.Kill(p)
-		p = local.NewProcess(name, cluster.Program("concordat"), h.Dir, append(args, "--new-incarnation"), env)
+		p = localcluster.NewProcess(name, cluster.Program("concordat"), h.Dir, append(args, "--new-incarnation"), env)
 	}
 	defer func() { _ = p.Kill() }()
 	h.Restart(p, armedAt(c.point))

@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -80,11 +80,11 @@ func lastVote(outcome pb.Outcome, id string) *pb.Branch {
 }
 
 // secondAgent runs one more agent over a database.
-func (w *fixture) secondAgent(kind string) *local.Process {
+func (w *fixture) secondAgent(kind string) *localcluster.Process {
 	w.T.Helper()
 	args := slices.Clone(w.Participants[kind].Args())
 	args[slices.Index(args, "--listen")+1] = "127.0.0.1:0"
-	p := local.NewProcess("second-"+kind, cluster.Program("concordat"), w.Dir, args, []string{"CONCORDAT_DSN=" + dbs[kind].dsn})
+	p := localcluster.NewProcess("second-"+kind, cluster.Program("concordat"), w.Dir, args, []string{"CONCORDAT_DSN=" + dbs[kind].dsn})
 	w.Restart(p)
 	return p
 }
@@ -106,7 +106,7 @@ func TestSeveralAgents(t *testing.T) {
 	}
 	for id, outcome := range map[string]pb.Outcome{"second-agent-commits": pb.Outcome_COMMIT, "second-agent-aborts": pb.Outcome_ABORT} {
 		s := w.undecided(id, entry(pg, id, 0, 1), entry(maria, id, 0, 1), lastVote(outcome, id)) // prepared by the first agents
-		var others []*local.Process
+		var others []*localcluster.Process
 		for _, kind := range databases {
 			others = append(others, w.secondAgent(kind))
 		}

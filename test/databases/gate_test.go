@@ -5,7 +5,7 @@ import (
 	"database/sql"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -50,7 +50,7 @@ func (b missingStandby) close(t testing.TB) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	go func() {
-		_ = local.Poll(ctx, func() bool { _, _ = b.admin.ExecContext(ctx, write); return false })
+		_ = localcluster.Poll(ctx, func() bool { _, _ = b.admin.ExecContext(ctx, write); return false })
 	}()
 	eventually.True(t, "PostgreSQL waits for its standby", func() bool { return b.blocked(t, "SELECT") > 0 })
 }

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -46,7 +46,7 @@ func (w *fixture) victims() []*victim {
 			return err
 		}}
 	}
-	var leader *local.Node
+	var leader *localcluster.Node
 	return []*victim{
 		serverOf(pg), serverOf(maria), agent(pg), agent(maria),
 		{name: "leader", databases: databases, kill: func() (err error) {

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 // The states of a link.
@@ -85,7 +85,7 @@ func (l *link) forward(from, to net.Conn, packets *atomic.Int64) {
 		}
 
 		// A black hole also swallows the end of a connection.
-		_ = local.Poll(context.Background(), func() bool { return !isSilent() })
+		_ = localcluster.Poll(context.Background(), func() bool { return !isSilent() })
 		if err != nil || l.state.Load() == linkReset {
 			return
 		}

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -91,9 +91,9 @@ func newFixture(t *testing.T) *fixture {
 	if dbs == nil {
 		dbs = map[string]*directDB{pg: newDirectDB(t, pg, accounts), maria: newDirectDB(t, maria, accounts)}
 	}
-	w := &fixture{cluster.Shared(t, local.Config{
+	w := &fixture{cluster.Shared(t, localcluster.Config{
 		Participants: []string{kv, pg, maria},
-		Databases:    map[string]local.Database{pg: {Kind: "postgres", DSN: dbs[pg].dsn}, maria: {Kind: "mysql", DSN: dbs[maria].dsn}},
+		Databases:    map[string]localcluster.Database{pg: {Kind: "postgres", DSN: dbs[pg].dsn}, maria: {Kind: "mysql", DSN: dbs[maria].dsn}},
 		Env:          []string{failpoint.DirVariable + "=" + cluster.Program("")},
 	})}
 	w.Reachable(3)

@@ -18,12 +18,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -33,7 +33,7 @@ import (
 // PostgreSQL's password is in a file, and MariaDB's in a variable.
 type hosting struct {
 	fixture
-	links     map[*local.Node]map[string]*link
+	links     map[*localcluster.Node]map[string]*link
 	passwords map[string]string
 	marks     int
 }
@@ -50,11 +50,11 @@ func planHosting(t *testing.T) *hosting {
 
 // planNodes plans nodes that list the databases in dbs.
 func planNodes(t *testing.T) *hosting {
-	h := &hosting{links: map[*local.Node]map[string]*link{}, passwords: map[string]string{}}
+	h := &hosting{links: map[*localcluster.Node]map[string]*link{}, passwords: map[string]string{}}
 	for _, kind := range databases {
 		h.passwords[kind] = passwordInDSN.FindStringSubmatch(dbs[kind].dsn)[1]
 	}
-	h.Cluster = cluster.Plan(t, local.Config{
+	h.Cluster = cluster.Plan(t, localcluster.Config{
 		AgentsInNodes: true, Env: []string{"MARIADB_PASSWORD=" + h.passwords[maria]}, ServerArgs: []string{"--alert-after", "1s"},
 	})
 	must(t, os.WriteFile(filepath.Join(h.Dir, "postgres.password"), []byte(h.passwords[pg]+"\n"), 0o600))
@@ -80,7 +80,7 @@ func startHosting(t *testing.T) *hosting {
 }
 
 // entry returns a database's lines in a node's list.
-func (h *hosting) entry(n *local.Node, kind string) string {
+func (h *hosting) entry(n *localcluster.Node, kind string) string {
 	via := h.links[n][kind].Addr().String()
 	dsn := strings.NewReplacer(postgres.Address(), via, mariaDB.Address(), via).Replace(passwordInDSN.ReplaceAllString(dbs[kind].dsn, "@"))
 	if kind == pg {
@@ -90,14 +90,14 @@ func (h *hosting) entry(n *local.Node, kind string) string {
 }
 
 // list writes a node's list of databases, and makes the node reload it if it runs.
-func (h *hosting) list(n *local.Node, text string) {
+func (h *hosting) list(n *localcluster.Node, text string) {
 	must(h.T, os.WriteFile(n.DatabasesFile, []byte(text), 0o600))
 	if n.Running() {
 		must(h.T, n.Signal(syscall.SIGHUP))
 	}
 }
 
-func (h *hosting) setLinks(state int32, nodes ...*local.Node) {
+func (h *hosting) setLinks(state int32, nodes ...*localcluster.Node) {
 	for _, n := range nodes {
 		for _, l := range h.links[n] {
 			l.state.Store(state)

@@ -12,12 +12,12 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/localcluster/database"
+	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/rpc/retry"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
@@ -102,7 +102,7 @@ func planSlowSystem(t *testing.T, kind string, cfg slowConfig) *slowSystem {
 		}
 	}
 
-	s.Cluster = cluster.Plan(t, local.Config{Nodes: cfg.nodes, AgentsInNodes: true})
+	s.Cluster = cluster.Plan(t, localcluster.Config{Nodes: cfg.nodes, AgentsInNodes: true})
 	for _, n := range s.Nodes {
 		must(t, os.WriteFile(n.DatabasesFile, []byte(list), 0o600))
 	}

@@ -64,6 +64,6 @@ func TestEveryAlertHasARule(t *testing.T) {
 		}
 	}
 	if len(missing) > 0 {
-		t.Errorf("no rule in docs/deploy/prometheus/rules.yml selects these kinds of concordat_alerts: %s", missing)
+		t.Errorf("no rule in deploy/prometheus/rules.yml selects these kinds of concordat_alerts: %s", missing)
 	}
 }

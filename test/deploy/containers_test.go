@@ -26,7 +26,7 @@ var instruction = regexp.MustCompile(`(?m)^(FROM|WORKDIR|COPY|RUN|USER|VOLUME|EX
 
 func readDockerfile(t *testing.T) (build, image stage) {
 	t.Helper()
-	for _, m := range instruction.FindAllStringSubmatch(readFile(t, "docs/deploy/docker/Dockerfile"), -1) {
+	for _, m := range instruction.FindAllStringSubmatch(readFile(t, "deploy/docker/Dockerfile"), -1) {
 		if m[1] == "FROM" {
 			build, image = image, stage{}
 		}
@@ -115,7 +115,7 @@ type service struct {
 	}
 }
 
-const composeDir = "docs/deploy/docker"
+const composeDir = "deploy/docker"
 
 func readCompose(t *testing.T) *composeFile {
 	t.Helper()

@@ -35,7 +35,7 @@ type dashboard struct {
 func readDashboard(t *testing.T) *dashboard {
 	t.Helper()
 	d := &dashboard{}
-	must(t, json.Unmarshal([]byte(readFile(t, "docs/deploy/grafana/concordat.json")), d))
+	must(t, json.Unmarshal([]byte(readFile(t, "deploy/grafana/concordat.json")), d))
 	return d
 }
 
@@ -144,8 +144,8 @@ func TestDashboardLayout(t *testing.T) {
 
 // The provisioning files match the dashboard path and the Prometheus address in compose.yaml.
 func TestGrafanaProvisioning(t *testing.T) {
-	source := readFile(t, "docs/deploy/grafana/provisioning/datasources/prometheus.yml")
-	boards := readFile(t, "docs/deploy/grafana/provisioning/dashboards/concordat.yml")
+	source := readFile(t, "deploy/grafana/provisioning/datasources/prometheus.yml")
+	boards := readFile(t, "deploy/grafana/provisioning/dashboards/concordat.yml")
 	// $__rate_interval depends on timeInterval, which must equal the scrape interval.
 	for _, line := range []string{"type: prometheus", "url: http://prometheus:9090", "isDefault: true", "timeInterval: " + readPrometheus(t).Global.ScrapeInterval} {
 		if !strings.Contains(source, line) {

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -112,7 +112,7 @@ func isolate() error {
 	tests := exec.Command("bash", append([]string{"-ec", enterScript, "enter", "bash", "-ec", initScript, "init"}, os.Args...)...)
 	tests.Env = append(os.Environ(), isolatedVariable+"=1", "CGROUPS="+strings.Join(groups, " "))
 	tests.Stdout, tests.Stderr, tests.SysProcAttr = os.Stdout, os.Stderr, &syscall.SysProcAttr{}
-	local.KillWithParent(tests.SysProcAttr)
+	localcluster.KillWithParent(tests.SysProcAttr)
 	return tests.Run()
 }
 

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
@@ -74,7 +74,7 @@ func (term terminal) page(mark string) string {
 // daemon runs a program until the test ends. In its arguments, DIR is the terminal's directory.
 func (term terminal) daemon(line string) {
 	words := strings.Fields(strings.ReplaceAll(line, "DIR", term.dir))
-	p := local.NewProcess(words[0], words[0], term.dir, words[1:], nil)
+	p := localcluster.NewProcess(words[0], words[0], term.dir, words[1:], nil)
 	must(term.t, p.Start())
 	term.t.Cleanup(func() {
 		if err := p.Crashed(); err != nil {
@@ -86,7 +86,7 @@ func (term terminal) daemon(line string) {
 
 // startAPIServer starts an API server at ip, whose namespace default has the Pod Security Standard "restricted".
 func startAPIServer(t *testing.T, ip, advertise string) terminal {
-	chart, err := filepath.Abs("docs/deploy/helm")
+	chart, err := filepath.Abs("deploy/helm")
 	must(t, err)
 	dir := t.TempDir()
 	term := terminal{t, dir, []string{"HOME=" + dir, "KUBECONFIG=" + dir + "/kubeconfig", "CHART=" + chart}}
@@ -162,7 +162,7 @@ func buildImages(t *testing.T) {
 
 		buildah build --from base --pull-never --network host --volume /usr:/usr:ro --volume $(go env GOROOT):/goroot:ro \
 			--volume $(go env GOMODCACHE):$(go env GOMODCACHE) --volume $(go env GOCACHE):/gocache \
-			--file docs/deploy/docker/Dockerfile --build-arg VERSION=v$(.ci/version) --tag concordat .
+			--file deploy/docker/Dockerfile --build-arg VERSION=v$(.ci/version) --tag concordat .
 		publish concordat $REPOSITORY:0.1.0
 		ctr --namespace k8s.io images tag $REPOSITORY:0.1.{0,1}
 		rm -r $WORK/*`, "WORK="+t.TempDir(), "REPOSITORY="+repository)

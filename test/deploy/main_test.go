@@ -1,4 +1,4 @@
-// Package deploy checks the files in docs/deploy and the table in docs/reference/metrics.md against the real binary and
+// Package deploy checks the files in deploy and the table in docs/reference/metrics.md against the real binary and
 // the metrics of a running cluster.
 package deploy
 

@@ -22,7 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -168,7 +168,7 @@ var stores = []string{"seats", "payments", "profiles"}
 // fixture is a running cluster whose nodes and participants serve metrics.
 type fixture struct {
 	*cluster.Cluster
-	participants map[string]*local.Process
+	participants map[string]*localcluster.Process
 	targets      map[string]string // addresses of metrics, by process
 	n            int
 }
@@ -193,7 +193,7 @@ func newFixture(t *testing.T) (fx *fixture, bankDSN string) {
 	must(t, errors.Join(err, errLedger))
 	service := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})) // always returns 200
 	t.Cleanup(service.Close)
-	fx = &fixture{Cluster: cluster.Start(t, local.Config{}), participants: map[string]*local.Process{}, targets: map[string]string{}}
+	fx = &fixture{Cluster: cluster.Start(t, localcluster.Config{}), participants: map[string]*localcluster.Process{}, targets: map[string]string{}}
 	for _, n := range fx.Nodes {
 		fx.targets[n.ID] = n.HTTP
 	}

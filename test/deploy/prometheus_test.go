@@ -36,7 +36,7 @@ type scrapeConfig struct {
 func readPrometheus(t testing.TB) *scrapeConfig {
 	t.Helper()
 	cfg := &scrapeConfig{}
-	decodeStrictly(t, "docs/deploy/prometheus/prometheus.yml", cfg)
+	decodeStrictly(t, "deploy/prometheus/prometheus.yml", cfg)
 	return cfg
 }
 
@@ -69,7 +69,7 @@ func checkScrapeConfig(t *testing.T, c catalog) {
 		}
 	}
 	for _, file := range cfg.RuleFiles {
-		if _, err := os.Stat("docs/deploy/prometheus/" + file); err != nil {
+		if _, err := os.Stat("deploy/prometheus/" + file); err != nil {
 			t.Error(err)
 		}
 	}
@@ -90,7 +90,7 @@ func readRules(t *testing.T, l *linter) (rules []rule) {
 			Rules []rule
 		}
 	}
-	decodeStrictly(t, "docs/deploy/prometheus/rules.yml", &file)
+	decodeStrictly(t, "deploy/prometheus/rules.yml", &file)
 	for _, g := range file.Groups {
 		for _, x := range g.Rules {
 			if x.Record != "" {
@@ -168,7 +168,7 @@ func TestRulesFire(t *testing.T) {
 	t.Parallel()
 	must(t, skip.NeedsProgram("promtool", "prometheus"))
 	cmd := exec.CommandContext(t.Context(), "promtool", "test", "rules", "rules_test.yml")
-	cmd.Dir = "docs/deploy/prometheus"
+	cmd.Dir = "deploy/prometheus"
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}

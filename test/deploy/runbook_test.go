@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/internal/alerting"
 )
 
 // runbookEntry matches the name of an entry and its first paragraph.
@@ -51,7 +51,7 @@ func checkAlertRules(t *testing.T, c catalog) {
 	for _, gauge := range []string{"concordat_alerts", "concordat_participant_alerts"} {
 		for name := range c[gauge].labels["kind"] {
 			if severity := strings.ToLower(alerting.Severity(name).String()); severities["concordat_"+name] != severity {
-				t.Errorf("docs/deploy/prometheus/rules.yml has no rule concordat_%s with the severity %s", name, severity)
+				t.Errorf("deploy/prometheus/rules.yml has no rule concordat_%s with the severity %s", name, severity)
 			}
 		}
 	}

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	serverUnit      = "docs/deploy/systemd/concordat-server@.service"
-	participantUnit = "docs/deploy/systemd/concordat-agent-postgres@.service"
+	serverUnit      = "deploy/systemd/concordat-server@.service"
+	participantUnit = "deploy/systemd/concordat-agent-postgres@.service"
 )
 
 // readUnit returns the options of an instance of a unit, by section and name.

@@ -13,8 +13,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -26,7 +26,7 @@ import (
 // certificates. Its operator aborts a transaction that is prepared in the original, which still commits it.
 func TestBackupRestoredElsewhere(t *testing.T) {
 	t.Parallel()
-	original := startAudited(t, local.Config{
+	original := startAudited(t, localcluster.Config{
 		Participants: []string{"slow"},
 		ServerArgs:   []string{"--snapshot-threshold", "1000000"}, // hashAt needs the whole log
 	})
@@ -50,7 +50,7 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 			t.Errorf("%s served %+v after index %d was acknowledged", n.ID, s, acknowledged)
 		}
 	}
-	restored := cluster.Plan(t, local.Config{})
+	restored := cluster.Plan(t, localcluster.Config{})
 	if s := summaryOf(t, "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1"), "--reason", "a drill"); s != summaries[2] {
 		t.Errorf("restored %+v from the backup %+v", s, summaries[2])
 	}
@@ -124,7 +124,7 @@ func hashAt(t *testing.T, dataDir string, index uint64) string {
 // A node whose certificate the backup has revoked would lead a cluster that no other process talks to.
 func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1})
 	nodes, file, dir := "--nodes="+c.Nodes[0].RPC, filepath.Join(c.Dir, "backup"), filepath.Join(c.Dir, "restored")
 	request := auth.Request{Identity: auth.Node.Named("n2")}
 	leaked, err := c.Credentials.Issue(request)
@@ -146,7 +146,7 @@ func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 // The same holds for a node whose own log has revoked its certificate.
 func TestRecoverRefusesARevokedCertificate(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1})
 	n1 := c.Nodes[0]
 
 	// The running node must not load the certificate that is about to be revoked, so that goes into another directory.

@@ -13,7 +13,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -51,7 +51,7 @@ func TestBookings(t *testing.T) {
 	execute(t, b.seats, "INSERT INTO seats SELECT 'LH1', n::text FROM generate_series(1, 4000) n; INSERT INTO seats VALUES ('LH2', '1')")
 	execute(t, b.payments, fmt.Sprintf("INSERT INTO account VALUES ('rich', %d), ('poor', %d)", rich, poor))
 	b.dev = startDev(t, t.TempDir(), "--postgres", "seats="+seats, "--mysql", "payments="+payments, "--kv", "profiles")
-	victims := []*local.Process{b.service("seats", "SEATS_DSN="+seats), b.service("payments", "PAYMENTS_DSN="+payments), b.dev.Process}
+	victims := []*localcluster.Process{b.service("seats", "SEATS_DSN="+seats), b.service("payments", "PAYMENTS_DSN="+payments), b.dev.Process}
 	b.checkRollback()
 
 	load := startLoad(t, clients, func(int) { b.book(b.next.Add(1)) })
@@ -103,11 +103,11 @@ func queryValue(t testing.TB, db *sql.DB, query string) (value string) {
 }
 
 // service starts one of the example's services.
-func (b *bookings) service(name, env string) *local.Process {
+func (b *bookings) service(name, env string) *localcluster.Process {
 	b.t.Helper()
 	address := cluster.Network(b.t) + "1:7501"
 	b.services = append(b.services, "-"+name, "http://"+address)
-	// The services do not call local.ExitWithParent, so setpriv kills them when the test exits.
+	// The services do not call localcluster.ExitWithParent, so setpriv kills them when the test exits.
 	return cluster.Run(b.t, name, "setpriv", []string{"--pdeathsig", "KILL", cluster.Program(name), "-listen", address},
 		env, "CONCORDAT_SIGNING_KEYS="+b.dev.Env["CONCORDAT_SIGNING_KEYS"])
 }

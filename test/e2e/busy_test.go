@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
@@ -24,7 +24,7 @@ func TestBusyMachine(t *testing.T) {
 	if ramdisk.InMemory(os.TempDir()) {
 		t.Fatalf("%s is in memory, where syncs cost nothing; set TMPDIR to a directory on a disk", os.TempDir())
 	}
-	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
+	c := cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})
 	ctx := cluster.Within(t, *busyFor+5*time.Minute)
 	before := c.MustLead()
 	status, err := c.Client.Status(ctx, "")

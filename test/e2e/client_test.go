@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -20,7 +20,7 @@ import (
 // The client returns results, generates an id for each call, and finds the outcome after a lost response.
 func TestClient(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"a", "b"}})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"a", "b"}})
 	payload := []byte(`{"ops":[{"op":"add","key":"k","delta":1,"max":1},{"op":"get","key":"k"}]}`)
 	req := &pb.SubmitRequest{Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(time.Minute), Branches: []*pb.Branch{{Participant: "a", Payload: payload}, {Participant: "b", Payload: payload}}}
 	first, err := c.Client.Submit(t.Context(), req)

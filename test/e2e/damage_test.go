@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -18,7 +18,7 @@ import (
 // file is restored.
 func TestDamagedFilesStopTheirProcess(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
+	c := cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})
 	const marker = "a-marker-that-stands-out"
 	flip := func(file []byte) []byte {
 		return bytes.ReplaceAll(file, []byte(marker), []byte("a-Marker-that-stands-out"))
@@ -52,7 +52,7 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 			}
 			c.CatchUp() // a follower may not have the marker yet
 			processes := c.Processes()
-			p := processes[slices.IndexFunc(processes, func(p *local.Process) bool { return p.Name == test.process })]
+			p := processes[slices.IndexFunc(processes, func(p *localcluster.Process) bool { return p.Name == test.process })]
 			c.Kill(p)
 			path := findFile(t, filepath.Join(c.Dir, p.Name), test.file)
 			intact := readFile(t, path)

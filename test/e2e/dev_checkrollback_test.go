@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -23,11 +23,11 @@ import (
 var checkLimit = flag.Duration("check-rollback", 0, "how long a check of a million rows may take; 0 skips that measurement")
 
 // launchCheck starts check-rollback in a shell that has loaded dev's variables. It does not wait for background work.
-func (d *dev) launchCheck(command []string, flags ...string) *local.Process {
+func (d *dev) launchCheck(command []string, flags ...string) *localcluster.Process {
 	d.t.Helper()
 	args := slices.Concat([]string{"dev", "check-rollback", "--wait", "0s"}, flags, []string{"--"}, command)
 	env := append(d.variables(), "CONCORDAT_NODES="+d.Nodes, "CONCORDAT_OPERATOR_CREDENTIALS="+d.OperatorCredentials)
-	p := local.NewProcess("check", cluster.Program("concordat"), d.t.TempDir(), args, env)
+	p := localcluster.NewProcess("check", cluster.Program("concordat"), d.t.TempDir(), args, env)
 	must(d.t, p.Start())
 	d.t.Cleanup(func() { _ = p.Kill() }) // fails if the process has exited
 	return p

@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -82,16 +82,16 @@ func (s shop) expectNothingPrepared(t *testing.T) {
 }
 
 // launch starts concordat with a home directory. It is killed at the end of the test.
-func launch(t *testing.T, home string, args ...string) *local.Process {
+func launch(t *testing.T, home string, args ...string) *localcluster.Process {
 	t.Helper()
-	p := local.NewProcess("concordat", cluster.Program("concordat"), t.TempDir(), args, []string{"HOME=" + home})
+	p := localcluster.NewProcess("concordat", cluster.Program("concordat"), t.TempDir(), args, []string{"HOME=" + home})
 	must(t, p.Start())
 	t.Cleanup(func() { _ = p.Kill() }) // fails if the process has exited
 	return p
 }
 
 // expectStatus waits for a process, and returns its output.
-func expectStatus(t *testing.T, p *local.Process, want int) string {
+func expectStatus(t *testing.T, p *localcluster.Process, want int) string {
 	t.Helper()
 	eventually.True(t, "the process exits", func() bool { return !p.Running() })
 	got := 0
@@ -104,7 +104,7 @@ func expectStatus(t *testing.T, p *local.Process, want int) string {
 	return p.Tail(1 << 20)
 }
 
-func awaitOutput(t *testing.T, p *local.Process, text string) {
+func awaitOutput(t *testing.T, p *localcluster.Process, text string) {
 	t.Helper()
 	eventually.True(t, "the process prints "+text, func() bool { return !p.Running() || strings.Contains(p.Tail(1<<20), text) })
 	expectAll(t, p.Tail(1<<20), text)
@@ -116,7 +116,7 @@ const untilOrphaned = "echo started; while kill -0 $PPID; do sleep 0.1; done"
 func TestDevRunsACommand(t *testing.T) {
 	home := t.TempDir()
 	eachShop(t, func(t *testing.T, s shop) {
-		dev := func(home string, command ...string) *local.Process {
+		dev := func(home string, command ...string) *localcluster.Process {
 			return launch(t, home, slices.Concat([]string{"dev", s.flag, "shop=" + s.dsn, "--"}, command)...)
 		}
 

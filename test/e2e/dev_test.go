@@ -16,7 +16,7 @@ import (
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -29,7 +29,7 @@ var devStart = flag.Duration("dev-start", cluster.Patience, "how long 'concordat
 
 // dev is a process of 'concordat dev', and what it has printed.
 type dev struct {
-	*local.Process
+	*localcluster.Process
 	t *testing.T
 
 	Env                 map[string]string `json:"env"`
@@ -43,7 +43,7 @@ type dev struct {
 func launchDev(t *testing.T, dir string, flags ...string) *dev {
 	t.Helper()
 	args := append([]string{"dev", "--data-dir", dir, "--port", "0", "-o", "json"}, flags...)
-	d := &dev{Process: local.NewProcess("dev", cluster.Program("concordat"), t.TempDir(), args, nil), t: t}
+	d := &dev{Process: localcluster.NewProcess("dev", cluster.Program("concordat"), t.TempDir(), args, nil), t: t}
 	must(t, d.Start())
 	t.Cleanup(func() {
 		if _ = d.Kill(); t.Failed() { // Kill fails if the process has exited
@@ -272,12 +272,12 @@ func TestDevPrintsLinesForAShell(t *testing.T) {
 // A command that reaches no node says so long before its deadline, and says how to name the nodes.
 func TestACommandSaysThatNoNodeAnswers(t *testing.T) {
 	t.Parallel()
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	must(t, err)
 	defer reservation.Close()
 
 	address := fmt.Sprint("127.0.0.1:", port)
-	command := local.NewProcess("list", cluster.Program("concordat"), t.TempDir(), []string{"tx", "list", "--insecure", "--nodes", address, "--deadline", "1h"}, nil)
+	command := localcluster.NewProcess("list", cluster.Program("concordat"), t.TempDir(), []string{"tx", "list", "--insecure", "--nodes", address, "--deadline", "1h"}, nil)
 	must(t, command.Start())
 	defer func() { _ = command.Kill() }()
 

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
@@ -19,7 +19,7 @@ func TestElectionsWithALateFollower(t *testing.T) {
 	if *kills == 0 {
 		t.Skip("needs an idle machine; run 'make soak PARTS=elections'")
 	}
-	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
+	c := cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})
 	term := func() uint64 {
 		status, err := c.Client.Status(cluster.Within(t, cluster.Patience), c.MustLead().RPC)
 		must(t, err)

@@ -12,7 +12,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -31,7 +31,7 @@ type audited struct {
 }
 
 // startAudited starts three nodes, seats, payments and the other participants in cfg.
-func startAudited(t *testing.T, cfg local.Config) *audited {
+func startAudited(t *testing.T, cfg localcluster.Config) *audited {
 	cfg.Participants = append(cfg.Participants, "seats", "payments")
 	return &audited{t: t, Cluster: cluster.Start(t, cfg)}
 }

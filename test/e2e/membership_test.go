@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -23,19 +23,19 @@ type changing struct {
 
 func startChanging(t *testing.T) *changing {
 	t.Parallel()
-	return &changing{network: cluster.Network(t), audited: startAudited(t, local.Config{
+	return &changing{network: cluster.Network(t), audited: startAudited(t, localcluster.Config{
 		ServerArgs: []string{"--snapshot-threshold", "64", "--snapshot-interval", "1s", "--trailing-logs", "32"},
 	})}
 }
 
 // run starts a node with a shell command.
-func (c *changing) run(n *local.Node, line string) {
-	n.Process = local.NewProcess(n.ID, "sh", c.Dir, []string{"-c", "exec " + line}, []string{"PATH=" + cluster.Program("")})
+func (c *changing) run(n *localcluster.Node, line string) {
+	n.Process = localcluster.NewProcess(n.ID, "sh", c.Dir, []string{"-c", "exec " + line}, []string{"PATH=" + cluster.Program("")})
 	c.Restart(n.Process)
 }
 
 // place gives a node new addresses and returns its flags.
-func (c *changing) place(n *local.Node) string {
+func (c *changing) place(n *localcluster.Node) string {
 	host := c.network + n.ID[1:]
 	n.RPC, n.Front, n.Raft, n.HTTP = host+":7001", host+":7001", host+":7101", host+":7201"
 	return fmt.Sprintf(" --id %s --data-dir %s --listen %s --raft-listen %s --http-listen %s", n.ID, filepath.Join(c.Dir, n.ID), n.RPC, n.Raft, n.HTTP)
@@ -43,19 +43,19 @@ func (c *changing) place(n *local.Node) string {
 
 // add starts a new node with the given subcommand of 'concordat cluster'.
 func (c *changing) add(id, subcommand string) {
-	n := &local.Node{ID: id}
+	n := &localcluster.Node{ID: id}
 	c.run(n, "concordat cluster "+subcommand+" "+c.Nodes[len(c.Nodes)-1].RPC+c.place(n))
 	c.Nodes = append(c.Nodes, n)
 }
 
 // awaitExit waits until a removed node has exited with status 0.
-func (c *changing) awaitExit(n *local.Node) {
+func (c *changing) awaitExit(n *localcluster.Node) {
 	c.t.Helper()
 	eventually.True(c.t, n.ID+" exits", func() bool { return !n.Running() })
 	must(c.t, n.Wait())
 	lines := strings.Split(strings.TrimSpace(n.Tail(1<<20)), "\n")
 	expectAll(c.t, lines[len(lines)-1], "removed from the cluster")
-	c.Nodes = slices.DeleteFunc(c.Nodes, func(other *local.Node) bool { return other == n })
+	c.Nodes = slices.DeleteFunc(c.Nodes, func(other *localcluster.Node) bool { return other == n })
 }
 
 // awaitMembers waits until every node lists exactly c.Nodes, as voters and with their current addresses.
@@ -68,12 +68,12 @@ func (c *changing) awaitMembers() {
 			must(c.t, err)
 			defer observer.Close()
 			st, _ := observer.Status(c.t.Context(), "")
-			leader := slices.IndexFunc(c.Nodes, func(n *local.Node) bool { return n.ID == st.GetLeader() })
+			leader := slices.IndexFunc(c.Nodes, func(n *localcluster.Node) bool { return n.ID == st.GetLeader() })
 			if leader < 0 {
 				return false
 			}
 			st, _ = observer.Status(c.t.Context(), c.Nodes[leader].RPC)
-			return slices.EqualFunc(st.GetNodes(), c.Nodes, func(m *pb.NodeInfo, n *local.Node) bool {
+			return slices.EqualFunc(st.GetNodes(), c.Nodes, func(m *pb.NodeInfo, n *localcluster.Node) bool {
 				return m.GetId() == n.ID && m.GetVoter() && m.GetRaftAddress() == n.Raft && m.GetRpcAddress() == n.RPC
 			})
 		})
@@ -81,7 +81,7 @@ func (c *changing) awaitMembers() {
 }
 
 // followAdvice expects a start to fail with the given words, and runs the command that replaces the node's.
-func (c *changing) followAdvice(n *local.Node, args []string, words ...string) {
+func (c *changing) followAdvice(n *localcluster.Node, args []string, words ...string) {
 	c.t.Helper()
 	status, _, stderr := command(c.t, "concordat", args...)
 	expectAll(c.t, stderr, words...)
@@ -103,13 +103,13 @@ func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 		c.add(fmt.Sprint("n", 4+i), "replace "+old.ID)
 		c.awaitExit(old)
 	}
-	if !slices.ContainsFunc(c.Nodes, func(n *local.Node) bool { return strings.Contains(n.Tail(1<<20), "Installed remote snapshot") }) {
+	if !slices.ContainsFunc(c.Nodes, func(n *localcluster.Node) bool { return strings.Contains(n.Tail(1<<20), "Installed remote snapshot") }) {
 		t.Error("no node has joined from a snapshot")
 	}
 	c.add("n7", "join")
 	c.add("n8", "join")
 	c.awaitMembers()
-	leaving := []*local.Node{c.MustLead()}
+	leaving := []*localcluster.Node{c.MustLead()}
 	leaving = append(leaving, c.Nodes[(slices.Index(c.Nodes, leaving[0])+1)%5])
 	for _, n := range leaving {
 		outputOf(t, "cluster", "remove", n.ID, "--nodes", n.RPC)
@@ -141,7 +141,7 @@ func TestLostDataEndsInACommand(t *testing.T) {
 	c.Restart(n3.Process)
 	c.audit()
 	for _, loss := range []struct {
-		node   *local.Node
+		node   *localcluster.Node
 		server []string
 		words  string
 		remove string
@@ -205,8 +205,8 @@ func TestAllAddressesChange(t *testing.T) {
 // A replacement changes nothing if its flags are wrong, is reported while it is stuck, and survives a restart.
 func TestInterruptedReplace(t *testing.T) {
 	t.Parallel()
-	c := &changing{network: cluster.Network(t), audited: startAudited(t, local.Config{ServerArgs: []string{"--alert-after", "1s"}})}
-	n1, n3, n4 := c.Nodes[0], c.Nodes[2], &local.Node{ID: "n4"}
+	c := &changing{network: cluster.Network(t), audited: startAudited(t, localcluster.Config{ServerArgs: []string{"--alert-after", "1s"}})}
+	n1, n3, n4 := c.Nodes[0], c.Nodes[2], &localcluster.Node{ID: "n4"}
 	c.awaitMembers()
 	c.Kill(n3.Process)
 	replace := append([]string{"cluster", "replace", "n3", n1.RPC}, n3.Args()[1:]...)

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -13,7 +13,7 @@ import (
 // Every transaction of an application fails before its commit. An operator learns of it in each of the usual places.
 func TestOperatorSeesAnOutage(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1, ServerArgs: []string{"--alert-after", "100ms"}})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1, ServerArgs: []string{"--alert-after", "100ms"}})
 	node := c.Nodes[0]
 
 	eventually.True(t, "the metric of the Prometheus rule shows the alert", func() bool {

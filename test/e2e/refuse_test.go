@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
@@ -23,7 +23,7 @@ func with(args []string, changes ...string) []string {
 // The server rejects an unsafe or invalid configuration with an error that names the cause.
 func TestServerRefusesToStart(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{})
+	c := cluster.Start(t, localcluster.Config{})
 	n1, n2 := c.Nodes[0], c.Nodes[1]
 	otherPorts := []string{"--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--raft-listen", "127.0.0.1:0"}
 	expectFailure(t, 2, []string{"server", "--no-such-flag"}, "--no-such-flag")
@@ -38,7 +38,7 @@ func TestServerRefusesToStart(t *testing.T) {
 // TestLostDataEndsInACommand tries the other remedy.
 func TestOlderCopyOfADataDirectory(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
+	c := cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})
 	n1, n3 := c.Nodes[0], c.Nodes[2]
 	add := func() {
 		if !commit(t, c.Client, cluster.Branch("seats", `{"op":"add","key":"k","delta":1}`)) {

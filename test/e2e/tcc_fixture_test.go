@@ -12,7 +12,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -23,7 +23,7 @@ const tccExample = root + "/docs/examples/http/seats.py"
 
 // tccService is the example as a process.
 type tccService struct {
-	*local.Process
+	*localcluster.Process
 	url, secretFile string
 }
 
@@ -33,7 +33,7 @@ func startTCCService(t *testing.T) tccService {
 	dir := t.TempDir()
 	s := tccService{secretFile: filepath.Join(dir, "secret")}
 	script, err1 := filepath.Abs(tccExample)
-	port, reservation, err2 := local.ReservePort()
+	port, reservation, err2 := localcluster.ReservePort()
 	err3 := os.WriteFile(s.secretFile, []byte("only agent and service know it\n"), 0o600)
 	if err := errors.Join(err1, err2, err3); err != nil {
 		t.Fatal(err)
@@ -72,9 +72,9 @@ func newTCCFixture(t *testing.T) *tccFixture {
 	t.Helper()
 	f := &tccFixture{service: startTCCService(t)}
 	f.proxy = newTCCProxy(t, f.service.url)
-	f.Cluster = cluster.Start(t, local.Config{
+	f.Cluster = cluster.Start(t, localcluster.Config{
 		Participants: []string{"payments", "seats"}, ParticipantArgs: []string{"--forget-every", "500ms"},
-		Databases: map[string]local.Database{"seats": {Kind: "http", Args: []string{
+		Databases: map[string]localcluster.Database{"seats": {Kind: "http", Args: []string{
 			"--url", f.proxy.server.URL + "/booking", "--data-dir", t.TempDir(), "--secret-file", f.service.secretFile,
 		}}},
 	})

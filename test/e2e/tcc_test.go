@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -23,7 +23,7 @@ func TestTCCTransactions(t *testing.T) {
 	// Kill the agent or the service while each kind of request or response is in flight.
 	for _, call := range []string{"try", "confirm", "cancel"} {
 		for _, at := range []phase{beforeService, afterService} {
-			for _, victim := range []*local.Process{f.Participants["seats"].Process, f.service.Process} {
+			for _, victim := range []*localcluster.Process{f.Participants["seats"].Process, f.service.Process} {
 				t.Run(fmt.Sprintf("kill of %s, %s %s", victim.Name, call, at), func(t *testing.T) {
 					f.forTest(t).killAt(fmt.Sprintf("%s-%d-%s", call, at, victim.Name), call, at, victim)
 				})
@@ -68,7 +68,7 @@ func (f *tccFixture) checkOutcomes() {
 	}
 }
 
-func (f *tccFixture) killAt(name, call string, at phase, victim *local.Process) {
+func (f *tccFixture) killAt(name, call string, at phase, victim *localcluster.Process) {
 	minBalance, payments := low, f.Participants["payments"]
 	if call == "cancel" {
 		minBalance = 0 // payments votes no, but is paused until the seat is reserved

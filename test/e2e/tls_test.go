@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -44,7 +44,7 @@ func TestOwnCA(t *testing.T) {
 // The owner of a revoked certificate learns that, also while another node is down.
 func TestRejectionIsExplained(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"seats"}})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"seats"}})
 	ctx, node := cluster.Within(t, cluster.Patience), c.Nodes[0]
 	ann, err := c.Credentials.Issue(auth.Request{Identity: auth.Operator.Named("ann")})
 	must(t, err)
@@ -72,7 +72,7 @@ func TestRejectionIsExplained(t *testing.T) {
 // Before the second step of a rotation, doctor names the processes that lack the first.
 func TestDoctorNamesWhoIsBehind(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"seats"}})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"seats"}})
 	dir, n1, shop := auth.Directory(t.TempDir()), auth.Node.Named("n1"), auth.Client.Named("shop")
 	must(t, os.CopyFS(string(dir), os.DirFS(string(c.Credentials))))
 	_, err := dir.Issue(auth.Request{Identity: shop})
@@ -102,7 +102,7 @@ func submitOverHTTP(creds *auth.Credentials, url, body string) error {
 
 // All certificates and then the CA are replaced, one process at a time, and no call fails.
 func TestRotationUnderLoad(t *testing.T) {
-	c := startAudited(t, local.Config{ServerArgs: []string{"--wan"}})
+	c := startAudited(t, localcluster.Config{ServerArgs: []string{"--wan"}})
 	c.Reachable(2)
 	creds, err := c.Admin()
 	must(t, err)
@@ -141,7 +141,7 @@ func TestRotationUnderLoad(t *testing.T) {
 func TestDamagedCredentials(t *testing.T) {
 	t.Parallel()
 	metrics := cluster.Network(t) + "1:7401"
-	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"seats"}, ParticipantArgs: []string{"--metrics-listen", metrics}})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"seats"}, ParticipantArgs: []string{"--metrics-listen", metrics}})
 	reload := func(failed int) {
 		for i, url := range []string{c.URL(c.Nodes[0]), "https://" + metrics} {
 			must(t, c.Processes()[i].Signal(syscall.SIGHUP))
@@ -173,7 +173,7 @@ func TestDamagedCredentials(t *testing.T) {
 
 func TestInsecureSaysSo(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"seats"}, Insecure: true})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"seats"}, Insecure: true})
 	for _, p := range c.Processes() {
 		expectAll(t, string(readFile(t, p.Log)), auth.InsecureWarning)
 	}

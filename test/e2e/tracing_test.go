@@ -14,9 +14,9 @@ import (
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -50,7 +50,7 @@ func newCollector(t *testing.T) *collector {
 // The nodes add their spans to the trace of a Go client, and to that of an HTTP request to a follower.
 func TestSpans(t *testing.T) { // not parallel: tracing.Enable affects the whole process
 	collector := newCollector(t)
-	c := cluster.Start(t, local.Config{
+	c := cluster.Start(t, localcluster.Config{
 		Participants: []string{"a", "b"}, ServerArgs: []string{"--otlp-endpoint", collector.URL}, Env: []string{"OTEL_BSP_SCHEDULE_DELAY=20"},
 	})
 	expect := func(traceID, name, attribute string) {

@@ -17,7 +17,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 // patience limits each wait. It allows for a JVM that starts on a busy machine.
@@ -66,7 +66,7 @@ func (s *system) await(ctx context.Context, what string, done func() bool) error
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	var crashed error
-	err := local.Poll(ctx, func() bool {
+	err := localcluster.Poll(ctx, func() bool {
 		for _, p := range s.processes {
 			crashed = errors.Join(crashed, p.Crashed())
 		}

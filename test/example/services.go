@@ -16,7 +16,7 @@ import (
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -58,10 +58,10 @@ func install(ctx context.Context) error {
 
 // service is one of the four services, with its database.
 type service struct {
-	*local.Process
+	*localcluster.Process
 	name, stack string
 	table       string // has a row for each booking
-	database    local.Database
+	database    localcluster.Database
 	db          *sql.DB
 	port        int
 }
@@ -78,8 +78,8 @@ func (v *service) listens() bool {
 type system struct {
 	dir                          string // for data and logs
 	trips, seats, tickets, miles *service
-	cluster                      *local.Cluster
-	processes                    []*local.Process // of the cluster and the services
+	cluster                      *localcluster.Cluster
+	processes                    []*localcluster.Process // of the cluster and the services
 	closers                      []io.Closer
 }
 
@@ -121,7 +121,7 @@ func (s *system) startDatabases(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		v.database = local.Database{Kind: "postgres", DSN: postgres.DSN(name, name)}
+		v.database = localcluster.Database{Kind: "postgres", DSN: postgres.DSN(name, name)}
 		if v.db, err = sql.Open("pgx", v.database.DSN); err != nil {
 			return err
 		}
@@ -135,7 +135,7 @@ func (s *system) startDatabases(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.tickets.database = local.Database{Kind: "mysql", DSN: dsn}
+	s.tickets.database = localcluster.Database{Kind: "mysql", DSN: dsn}
 	s.tickets.db, err = sql.Open("mysql", dsn)
 	return err
 }
@@ -144,11 +144,11 @@ func (s *system) startDatabases(ctx context.Context) error {
 var caller = auth.Client.Named("trips")
 
 func (s *system) startCluster(ctx context.Context) (err error) {
-	cfg := local.Config{Binary: "bin/concordat", Dir: s.dir, Nodes: 3, Databases: map[string]local.Database{}}
+	cfg := localcluster.Config{Binary: "bin/concordat", Dir: s.dir, Nodes: 3, Databases: map[string]localcluster.Database{}}
 	for _, v := range s.services() {
 		cfg.Participants, cfg.Databases[v.name] = append(cfg.Participants, v.name), v.database
 	}
-	if s.cluster, err = local.Start(ctx, cfg); err != nil {
+	if s.cluster, err = localcluster.Start(ctx, cfg); err != nil {
 		return err
 	}
 	s.processes, s.closers = s.cluster.Processes(), append(s.closers, s.cluster)
@@ -166,7 +166,7 @@ func (s *system) startCluster(ctx context.Context) (err error) {
 
 func (s *system) startServices(ctx context.Context) error {
 	for _, v := range s.services() {
-		port, reservation, err := local.ReservePort()
+		port, reservation, err := localcluster.ReservePort()
 		if err != nil {
 			return err
 		}
@@ -208,7 +208,7 @@ func (s *system) run(v *service, command string, env ...string) error {
 	}
 	env = append(env, "CONCORDAT_SIGNING_KEYS="+keys)
 
-	v.Process = local.NewProcess(v.name+"-service", "setpriv", s.dir, strings.Fields("--pdeathsig KILL "+command), env)
+	v.Process = localcluster.NewProcess(v.name+"-service", "setpriv", s.dir, strings.Fields("--pdeathsig KILL "+command), env)
 	v.Configure = func(cmd *exec.Cmd) { cmd.Dir = filepath.Join(example, v.name) }
 	s.processes = append(s.processes, v.Process)
 	return v.Start()

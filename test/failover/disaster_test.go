@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"

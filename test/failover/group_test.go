@@ -13,8 +13,8 @@ import (
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -167,7 +167,7 @@ func pauseSender(t testing.TB, admin *sql.DB) {
 	pid, err := strconv.Atoi(awaitRow(t, admin, "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'")["pid"])
 	must(t, err)
 	must(t, syscall.Kill(pid, syscall.SIGSTOP))
-	eventually.True(t, "the WAL sender has stopped", func() bool { return local.Stopped(pid) })
+	eventually.True(t, "the WAL sender has stopped", func() bool { return localcluster.Stopped(pid) })
 }
 
 // copyData copies the data directory of a paused server. restore puts the copy in its place.

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"

@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -38,10 +38,10 @@ type patroniGroup struct {
 
 // member is one machine with Patroni and PostgreSQL.
 type member struct {
-	*local.Process        // Patroni
-	api, postgres  string // addresses
-	data           string
-	pool           *sql.DB // of the administrator
+	*localcluster.Process        // Patroni
+	api, postgres         string // addresses
+	data                  string
+	pool                  *sql.DB // of the administrator
 }
 
 // Patroni accepts no shorter ttl. It is how long a failover takes after the primary's machine has died.
@@ -133,7 +133,7 @@ func (g *patroniGroup) newMember(name, etcd string) *member {
 	m.pool = open(g.t, "postgres", patroniDSN("postgres", m.postgres, "bank"))
 
 	// If the test's process dies, descriptor 3 is closed. Only this then ends PostgreSQL, which is no child of anything.
-	guard := local.NewProcess(name+"-guard", "sh", g.dir, []string{"-c", `read -r _ <&3; kill -QUIT "$(head -n 1 "$0/postmaster.pid")"`, m.data}, nil)
+	guard := localcluster.NewProcess(name+"-guard", "sh", g.dir, []string{"-c", `read -r _ <&3; kill -QUIT "$(head -n 1 "$0/postmaster.pid")"`, m.data}, nil)
 	must(g.t, guard.Start())
 	g.t.Cleanup(func() {
 		g.kill(m)
@@ -160,11 +160,11 @@ func (g *patroniGroup) awaitReplica() {
 }
 
 // process returns a program that is killed at the end of the test.
-func (g *patroniGroup) process(name, program string, args ...string) *local.Process {
-	p := local.NewProcess(name, program, g.dir, args, []string{"HOME=" + g.dir, "LC_ALL=C"})
+func (g *patroniGroup) process(name, program string, args ...string) *localcluster.Process {
+	p := localcluster.NewProcess(name, program, g.dir, args, []string{"HOME=" + g.dir, "LC_ALL=C"})
 	p.Configure = func(cmd *exec.Cmd) {
 		cmd.Dir = g.dir
-		local.KillWithParent(cmd.SysProcAttr)
+		localcluster.KillWithParent(cmd.SysProcAttr)
 		if os.Geteuid() == 0 {
 			cmd.SysProcAttr.Credential = &syscall.Credential{Uid: nobody, Gid: nobody}
 		}
@@ -190,7 +190,7 @@ func (g *patroniGroup) pause(m *member) (pids []int) {
 	stop := func(text string) {
 		if pid, err := strconv.Atoi(text); err == nil && pid > 0 && syscall.Kill(pid, syscall.SIGSTOP) == nil {
 			pids = append(pids, pid)
-			eventually.True(g.t, "PostgreSQL has stopped", func() bool { return local.Stopped(pid) })
+			eventually.True(g.t, "PostgreSQL has stopped", func() bool { return localcluster.Stopped(pid) })
 		}
 	}
 
@@ -285,7 +285,7 @@ func (g *patroniGroup) snapshot() (restore func()) {
 }
 
 func freeAddress(t testing.TB) string {
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	must(t, err)
 	t.Cleanup(func() { _ = reservation.Close() })
 	return fmt.Sprint("127.0.0.1:", port)

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -90,9 +90,9 @@ func startMoments(t *testing.T, setup momentSetup) *moments {
 		m.mysql.takeBase()
 	}
 
-	m.Cluster = cluster.Plan(t, local.Config{
+	m.Cluster = cluster.Plan(t, localcluster.Config{
 		Participants:  []string{bank, books},
-		Databases:     map[string]local.Database{bank: {Kind: "mysql", DSN: m.dsn("")}, books: {Kind: "postgres", DSN: m.booksDSN()}},
+		Databases:     map[string]localcluster.Database{bank: {Kind: "mysql", DSN: m.dsn("")}, books: {Kind: "postgres", DSN: m.booksDSN()}},
 		AgentsInNodes: !setup.separate,
 	})
 	m.StartAll()

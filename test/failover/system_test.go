@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
@@ -79,9 +79,9 @@ func start(t *testing.T, setup setup, agentsInNodes bool, o options) *system {
 	if o.agentDSN != nil {
 		agentDSN = o.agentDSN(s.agents[0].String())
 	}
-	s.Cluster = cluster.Plan(t, local.Config{
+	s.Cluster = cluster.Plan(t, localcluster.Config{
 		Participants: []string{bank, books},
-		Databases: map[string]local.Database{
+		Databases: map[string]localcluster.Database{
 			bank:  {Kind: s.kind(), DSN: agentDSN, Args: o.agentArgs},
 			books: {Kind: "postgres", DSN: booksDSN},
 		},

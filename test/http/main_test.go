@@ -22,7 +22,7 @@ import (
 
 	"github.com/getkin/kin-openapi/openapi3filter"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -48,13 +48,13 @@ type testEnv struct {
 // shared returns a cluster shared between tests, which must leave it healthy.
 func shared(t *testing.T) *testEnv {
 	t.Helper()
-	return newEnv(t, cluster.Shared(t, local.Config{Participants: participants}))
+	return newEnv(t, cluster.Shared(t, localcluster.Config{Participants: participants}))
 }
 
 // fresh starts a cluster for this test alone.
 func fresh(t *testing.T, participants ...string) *testEnv {
 	t.Helper()
-	return newEnv(t, cluster.Start(t, local.Config{Participants: participants}))
+	return newEnv(t, cluster.Start(t, localcluster.Config{Participants: participants}))
 }
 
 func newEnv(t *testing.T, c *cluster.Cluster) *testEnv {
@@ -136,7 +136,7 @@ func (env *testEnv) hold(participant string) (release func()) {
 }
 
 // logOf returns the log of a process.
-func (env *testEnv) logOf(p *local.Process) string {
+func (env *testEnv) logOf(p *localcluster.Process) string {
 	text, err := os.ReadFile(p.Log)
 	if err != nil {
 		env.t.Fatal(err)

@@ -10,13 +10,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/kvop"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 

@@ -8,7 +8,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
-	"github.com/concordat-tx/concordat/rpc/tracing"
+	"github.com/concordat-tx/concordat/internal/tracing"
 )
 
 // Application branches are decided by their Begin and settled in batches, and still have the spans of all others.

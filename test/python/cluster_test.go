@@ -11,9 +11,9 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/kvop"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -22,17 +22,17 @@ import (
 // fixture is a cluster with a KV participant, "seats", and the Python participant, "python".
 type fixture struct {
 	*cluster.Cluster
-	python *local.Process
+	python *localcluster.Process
 }
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	f, endpoint := &fixture{Cluster: cluster.Start(t, local.Config{Participants: []string{"seats"}})}, freeAddress(t)
+	f, endpoint := &fixture{Cluster: cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})}, freeAddress(t)
 	creds, err := f.Credentials.Issue(auth.Request{Identity: auth.Participant.Named("python")})
 	must(t, err)
 	line := command(filepath.Join(example, "participant.py"),
 		"--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","), "--credentials", creds.Path())
-	f.python = local.NewProcess("python", line[0], f.Dir, line[1:], nil)
+	f.python = localcluster.NewProcess("python", line[0], f.Dir, line[1:], nil)
 	f.Restart(f.python)
 	t.Cleanup(func() { _ = f.python.Kill() }) // it may be dead already
 	eventually.True(f.T, "python registers", func() bool {

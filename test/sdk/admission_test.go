@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -27,7 +27,7 @@ func TestAdmission(t *testing.T) {
 	if t.Failed() {
 		t.FailNow()
 	}
-	s := Start(t, local.Config{Nodes: 1}, slices.Concat(changing, stable)...)
+	s := Start(t, localcluster.Config{Nodes: 1}, slices.Concat(changing, stable)...)
 
 	// Most of the time goes into waiting for the leader, so the servers are tested side by side.
 	Concurrently(len(engines), func(i int) {

@@ -14,9 +14,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
@@ -70,7 +70,7 @@ func TestAllOrNothing(t *testing.T) {
 	// After the last fault, everything must work again. A run that has missed something would prove less.
 	before := b.seen.snapshot()
 	var missing []string
-	if !t.Failed() && local.Poll(cluster.Within(t, 2*cluster.Patience), func() bool {
+	if !t.Failed() && localcluster.Poll(cluster.Within(t, 2*cluster.Patience), func() bool {
 		missing = w.missing(before)
 		return len(missing) == 0
 	}) != nil {
@@ -146,7 +146,7 @@ type testbed struct {
 	t       *testing.T
 	seen    tally
 	proxies unreliable
-	relays  *local.Relays // between the nodes, if they run the agents
+	relays  *localcluster.Relays // between the nodes, if they run the agents
 	// client is the usual one. mute gets no response to a Submit or a Release, so its outcomes are unknown.
 	client, mute Client
 	// databasesUp is held while a server is down, and while a process starts that would not wait for it.
@@ -182,12 +182,12 @@ func (b *testbed) startCluster(databases []*Database) {
 	started := make(chan struct{})
 	defer close(started)
 
-	config := local.Config{Nodes: 3, Participants: []string{kv}, AgentsInNodes: *agentsInNodes}
+	config := localcluster.Config{Nodes: 3, Participants: []string{kv}, AgentsInNodes: *agentsInNodes}
 	if *agentsInNodes {
-		if !local.CanCutOff {
+		if !localcluster.CanCutOff {
 			skip.IfMissing(b.t, skip.NeedsLinux("cutting a node off"))
 		}
-		b.relays = local.NewRelays(func() map[string]int { <-started; return b.nodePIDs() })
+		b.relays = localcluster.NewRelays(func() map[string]int { <-started; return b.nodePIDs() })
 		b.t.Cleanup(b.relays.Close)
 		config.Proxy = b.relays.Listen
 	}
@@ -226,7 +226,7 @@ func (b *testbed) freeze(p pausable, meanwhile func()) {
 
 // clusterOutages returns the faults of the nodes and the agents.
 func (w *workload) clusterOutages() (list []outage) {
-	child := func(name string, choose func() *local.Process, whileDead func()) {
+	child := func(name string, choose func() *localcluster.Process, whileDead func()) {
 		list = append(list, outage{"paused: " + name, func() { w.freeze(choose(), func() {}) }}, outage{"killed: " + name, func() {
 			p := choose()
 			w.Kill(p)
@@ -237,9 +237,9 @@ func (w *workload) clusterOutages() (list []outage) {
 	}
 
 	if *agentsInNodes {
-		node := func(role string, choose func() *local.Node) {
+		node := func(role string, choose func() *localcluster.Node) {
 			name := role + " with its agents"
-			child(name, func() *local.Process { return choose().Process }, w.awaitEveryDatabase)
+			child(name, func() *localcluster.Process { return choose().Process }, w.awaitEveryDatabase)
 
 			// The node still reaches the databases and the applications, so its agents could act on what it last knew.
 			list = append(list, outage{"cut off: " + name, func() {
@@ -258,9 +258,9 @@ func (w *workload) clusterOutages() (list []outage) {
 	briefly := func() {
 		time.Sleep(upTo(time.Second)) // paces: the length of the fault
 	}
-	child("leader", func() *local.Process { return w.MustLead().Process }, briefly)
+	child("leader", func() *localcluster.Process { return w.MustLead().Process }, briefly)
 	for pair := range slices.Chunk(w.Databases, 2) {
-		child(fmt.Sprint("agent of ", pair[0].Server.Engine), func() *local.Process { return w.Participants[pick(pair).Participants[0]].Process }, briefly)
+		child(fmt.Sprint("agent of ", pair[0].Server.Engine), func() *localcluster.Process { return w.Participants[pick(pair).Participants[0]].Process }, briefly)
 	}
 	return list
 }

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -129,7 +129,7 @@ func newHistoryBed(t *testing.T, oneNode bool) *historyBed {
 	relayed.DSN = strings.Replace(relayed.DSN, fmt.Sprint(":", port), fmt.Sprint(":", b.relayPort), 1)
 
 	quiet := []string{"--log-level", "warn"}
-	config := local.Config{Nodes: 3, ServerArgs: quiet, ParticipantArgs: quiet}
+	config := localcluster.Config{Nodes: 3, ServerArgs: quiet, ParticipantArgs: quiet}
 	if oneNode {
 		config.Nodes = 1
 	}
@@ -283,7 +283,7 @@ func (w *listWorkload) awaitCoverage() {
 		wanted = append(wanted, "committed by a caller in "+m.language, "committed by a service in "+m.language)
 	}
 
-	if local.Poll(cluster.Within(w.t, 2*cluster.Patience), func() bool {
+	if localcluster.Poll(cluster.Within(w.t, 2*cluster.Patience), func() bool {
 		seen := w.seen.snapshot()
 		wanted = slices.DeleteFunc(wanted, func(name string) bool { return seen[name] > 0 })
 		return len(wanted) == 0

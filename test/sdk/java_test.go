@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 var javaOverhead = flag.Bool("java-overhead", false, "measure what the Spring Boot starter costs a request without a transaction")
@@ -22,7 +22,7 @@ func TestJavaOverhead(t *testing.T) {
 	db := StartServer(t, Postgres).NewDatabase(t, "a")
 	db.Do(t, "INSERT INTO accounts VALUES (1, 100)")
 	pools := Pools{A: db.Pool(clients), B: db.Pool(clients), Strict: db.Pool(1)}
-	app := Start(t, local.Config{Nodes: 1}, db).StartApp(t, "java", "jdbctemplate+restclient", pools,
+	app := Start(t, localcluster.Config{Nodes: 1}, db).StartApp(t, "java", "jdbctemplate+restclient", pools,
 		"_JAVA_OPTIONS=-XX:TieredStopAtLevel=4 -XX:CompileThresholdScaling=0.2", "SPRING_PROFILES_ACTIVE=overhead")
 	rate := func(pool string, clients int) float64 {
 		var n atomic.Int64

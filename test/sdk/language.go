@@ -6,7 +6,7 @@
 //	func TestX(t *testing.T) {
 //		server := sdk.StartServer(t, sdk.Postgres)
 //		a, b := server.NewDatabase(t, "a"), server.NewDatabase(t, "b")
-//		s := sdk.Start(t, local.Config{Nodes: 3}, a, b)
+//		s := sdk.Start(t, localcluster.Config{Nodes: 3}, a, b)
 //		app := s.StartApp(t, "go", "gorm+gin", sdk.Pools{A: a.Pool(16), B: b.Pool(16), Strict: a.Pool(1)})
 //		response, err := app.Post(ctx, "/run", nil, sdk.Transaction(sdk.Add("a", 1, -10), app.Call(sdk.Add("b", 1, 10))))
 //		s.Audit(t)

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 var bars = flag.Bool("bars", false, "run the tests of locks and contention at full size, and assert their figures (needs an idle machine)")

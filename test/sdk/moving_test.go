@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -203,7 +203,7 @@ type shop struct {
 func newShop(t *testing.T, engine Engine) *shop {
 	server := StartServer(t, engine)
 	s := &shop{orders: server.NewDatabase(t, "orders"), stock: server.NewDatabase(t, "stock")}
-	system := Start(t, local.Config{Nodes: 1}, s.orders, s.stock)
+	system := Start(t, localcluster.Config{Nodes: 1}, s.orders, s.stock)
 
 	url := func(d *Database) string {
 		p := d.Pool(0)
@@ -292,7 +292,7 @@ func buildExample(t *testing.T, project string, edits ...edit) string {
 }
 
 // launch starts a JVM. Atomikos and Seata write into the working and the home directory, so it gets new ones.
-func launch(t *testing.T, name string, env []string, args ...string) *local.Process {
+func launch(t *testing.T, name string, env []string, args ...string) *localcluster.Process {
 	// A failed test prints only the end of a log, and one whole stack trace would push its exception's message out of that.
 	const shortTraces = "-Dlogging.exception-conversion-word=%ex{3}"
 
@@ -303,7 +303,7 @@ func launch(t *testing.T, name string, env []string, args ...string) *local.Proc
 	return p
 }
 
-func awaitLog(t *testing.T, p *local.Process, text string) {
+func awaitLog(t *testing.T, p *localcluster.Process, text string) {
 	t.Helper()
 	eventually.Within(t, 3*cluster.Patience, p.Name+" logs "+text, func() bool {
 		must(t, p.Crashed())

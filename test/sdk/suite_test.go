@@ -11,7 +11,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -78,7 +78,7 @@ func install(t *testing.T, nodes int, engines ...Engine) installation {
 	}
 	in.databases[Pgbouncer] = in.databases[Postgres]
 	quiet := []string{"--log-level", "warn"}
-	in.System = Start(t, local.Config{Nodes: nodes, Participants: []string{kv}, ServerArgs: quiet, ParticipantArgs: quiet}, list...)
+	in.System = Start(t, localcluster.Config{Nodes: nodes, Participants: []string{kv}, ServerArgs: quiet, ParticipantArgs: quiet}, list...)
 	return in
 }
 

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -40,9 +40,9 @@ type System struct {
 }
 
 // Start runs a cluster and the agents of the databases until the test ends. cfg.Participants may name KV participants.
-func Start(t testing.TB, cfg local.Config, databases ...*Database) *System {
+func Start(t testing.TB, cfg localcluster.Config, databases ...*Database) *System {
 	t.Helper()
-	cfg.Databases = map[string]local.Database{}
+	cfg.Databases = map[string]localcluster.Database{}
 	for _, d := range databases {
 		kind := "mysql"
 		if d.Server.Engine == Postgres {
@@ -50,7 +50,7 @@ func Start(t testing.TB, cfg local.Config, databases ...*Database) *System {
 		}
 		for _, name := range d.Participants {
 			cfg.Participants = append(cfg.Participants, name)
-			cfg.Databases[name] = local.Database{Kind: kind, DSN: d.DSN, Args: d.AgentArgs}
+			cfg.Databases[name] = localcluster.Database{Kind: kind, DSN: d.DSN, Args: d.AgentArgs}
 		}
 	}
 	s := &System{Cluster: cluster.Start(t, cfg), Databases: databases}
@@ -82,7 +82,7 @@ func (s *System) Audit(t testing.TB) {
 	t.Helper()
 	for _, d := range s.Databases {
 		var left []string
-		if local.Poll(cluster.Within(t, 2*cluster.Patience), func() bool {
+		if localcluster.Poll(cluster.Within(t, 2*cluster.Patience), func() bool {
 			left = append(d.Prepared(t), d.Markers(t)...)
 			return len(left) == 0
 		}) != nil {
@@ -93,7 +93,7 @@ func (s *System) Audit(t testing.TB) {
 
 // App is a process of a test application. After Kill, Start and Ready run it again at the same URL.
 type App struct {
-	*local.Process
+	*localcluster.Process
 	URL string
 }
 
@@ -172,10 +172,10 @@ func (a *App) Post(ctx context.Context, path string, header http.Header, steps .
 }
 
 // newProcess returns a process that ends with the test, and whose log a failed test prints.
-func newProcess(t testing.TB, name string, command, env []string, asNobody bool) *local.Process {
-	p := local.NewProcess(name, command[0], t.TempDir(), command[1:], env)
+func newProcess(t testing.TB, name string, command, env []string, asNobody bool) *localcluster.Process {
+	p := localcluster.NewProcess(name, command[0], t.TempDir(), command[1:], env)
 	p.Configure = func(cmd *exec.Cmd) {
-		local.KillWithParent(cmd.SysProcAttr)
+		localcluster.KillWithParent(cmd.SysProcAttr)
 		if asNobody {
 			cmd.SysProcAttr.Credential = &syscall.Credential{Uid: 65534, Gid: 65534}
 		}
@@ -192,7 +192,7 @@ func newProcess(t testing.TB, name string, command, env []string, asNobody bool)
 	return p
 }
 
-func awaitListener(t testing.TB, p *local.Process, address string) {
+func awaitListener(t testing.TB, p *localcluster.Process, address string) {
 	t.Helper()
 	eventually.True(t, p.Name+" listens", func() bool {
 		must(t, p.Crashed())
@@ -203,7 +203,7 @@ func awaitListener(t testing.TB, p *local.Process, address string) {
 
 func freePort(t testing.TB) int {
 	t.Helper()
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	must(t, err)
 	t.Cleanup(func() { _ = reservation.Close() })
 	return port

@@ -14,7 +14,7 @@ import (
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
@@ -29,7 +29,7 @@ func TestTracing(t *testing.T) {
 	export := []string{"--otlp-endpoint", spans.url}
 	server := StartServer(t, Postgres)
 	a, b := server.NewDatabase(t, "bank"), server.NewDatabase(t, "shop")
-	s := Start(t, local.Config{Nodes: 1, ServerArgs: export, ParticipantArgs: export, Env: []string{"OTEL_BSP_SCHEDULE_DELAY=20"}}, a, b)
+	s := Start(t, localcluster.Config{Nodes: 1, ServerArgs: export, ParticipantArgs: export, Env: []string{"OTEL_BSP_SCHEDULE_DELAY=20"}}, a, b)
 
 	for _, language := range languageNames() {
 		for _, v := range Languages[language].Variants {
@@ -126,7 +126,7 @@ func (col *collector) expect(c *C, transaction Step, want ...string) (root *trac
 		return len(missing) == 0
 	}
 
-	if local.Poll(cluster.Within(c, *Free), complete) != nil {
+	if localcluster.Poll(cluster.Within(c, *Free), complete) != nil {
 		c.Fatalf("want the spans\n%s\ngot\n%s", strings.Join(want, "\n"), cmp.Or(strings.Join(got, "\n"), "none of the caller"))
 	}
 	return root

@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 var benchTypeScript = flag.Bool("typescript-overhead", false, "measure what the TypeScript library costs a request without a transaction")
@@ -18,7 +18,7 @@ func TestTypeScriptOverhead(t *testing.T) {
 		t.Skip("run 'make soak PARTS=overhead'")
 	}
 	database := StartServer(t, Postgres).NewDatabase(t, "bench")
-	Start(t, local.Config{Nodes: 1}, database)
+	Start(t, localcluster.Config{Nodes: 1}, database)
 	pool := database.Pool(1)
 	bench := exec.Command("node", filepath.Join(Root(), "sdk", "typescript", "build", "bench.js"))
 	bench.Env = append(os.Environ(), "PGHOST="+pool.Host, fmt.Sprint("PGPORT=", pool.Port), "PGUSER="+pool.User, "PGPASSWORD="+pool.Password, "PGDATABASE="+pool.Database)

@@ -11,7 +11,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -25,7 +25,7 @@ var shop = auth.Client.Named("shop")
 // env is a cluster in which client/shop may use the participant seats and the ids shop-*.
 type env struct{ *cluster.Cluster }
 
-func newEnv(t *testing.T, cfg local.Config) env {
+func newEnv(t *testing.T, cfg localcluster.Config) env {
 	t.Parallel()
 	e := env{cluster.Start(t, cfg)}
 	seats := []string{"seats"}

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -85,7 +85,7 @@ type matrix struct {
 // Every method, route and page of a leader, a follower and a participant, with every kind of credential.
 func TestAccessMatrix(t *testing.T) {
 	metrics := cluster.Network(t) + "1:7401"
-	m := &matrix{table: map[string][]string{}, counts: map[string]int{}, env: newEnv(t, local.Config{
+	m := &matrix{table: map[string][]string{}, counts: map[string]int{}, env: newEnv(t, localcluster.Config{
 		Participants: []string{"seats"}, ServerArgs: []string{"--pprof", "--wan"}, ParticipantArgs: []string{"--metrics-listen", metrics},
 	})}
 	text, err := os.ReadFile("../../docs/operate/security.md")

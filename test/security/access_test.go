@@ -16,7 +16,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -27,7 +27,7 @@ import (
 )
 
 func TestAccessControl(t *testing.T) {
-	e := newEnv(t, local.Config{Participants: []string{"seats", "payments"}, ServerArgs: []string{"--wan"}})
+	e := newEnv(t, localcluster.Config{Participants: []string{"seats", "payments"}, ServerArgs: []string{"--wan"}})
 	run := func(name string, test func(*testing.T, env)) {
 		t.Run(name, func(t *testing.T) { test(t, env{e.For(t)}) })
 	}
@@ -136,7 +136,7 @@ func (e env) revoke(c *auth.Credentials) {
 	e.must(e.Client.Revoke(e.ctx(), &pb.Revocation{Serial: c.Self().Serial()}))
 	eventually.True(e.T, "the revocation has arrived", func() bool {
 		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
-		accepts := func(n *local.Node) bool { return n.ID != c.Self().Name && e.accepts(n.RPC, c) }
+		accepts := func(n *localcluster.Node) bool { return n.ID != c.Self().Name && e.accepts(n.RPC, c) }
 		return !e.accepts(e.Participants["seats"].Endpoint, c) && !slices.ContainsFunc(e.Nodes, accepts)
 	})
 }
@@ -204,7 +204,7 @@ func auditLog(t *testing.T, e env) {
 
 // The others disconnect a leader whose certificate is revoked, and remember that across a restart without a quorum.
 func TestRevokedLeader(t *testing.T) {
-	e := newEnv(t, local.Config{Participants: []string{"seats"}})
+	e := newEnv(t, localcluster.Config{Participants: []string{"seats"}})
 	old := e.MustLead()
 	id := auth.Node.Named(old.ID)
 	stolen, err := auth.Load(e.Credentials.File(id))

@@ -24,7 +24,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -186,7 +186,7 @@ var floods = []flood{
 // attackerProcess floods the addresses until it is killed. Once it has opened all connections, it prints its
 // progress ten times a second.
 func attackerProcess(name string, addresses []string) {
-	local.ExitWithParent()
+	localcluster.ExitWithParent()
 	f := floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == name })]
 	a := map[string]attacker{"tls": holding(nil), "certificate": holding(certs.For(mallory))}[f.with]
 	var opened atomic.Int64
@@ -238,7 +238,7 @@ func (c target) throughput() float64 {
 }
 
 // memory returns a field of /proc/PID/status in MiB.
-func memory(n *local.Node, field string) int {
+func memory(n *localcluster.Node, field string) int {
 	text := must(os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID())))
 	return must(strconv.Atoi(string(regexp.MustCompile(field + `:\s*(\d+)`).FindSubmatch(text)[1]))) >> 10
 }
@@ -250,7 +250,7 @@ func TestFloods(t *testing.T) {
 	}
 	for _, f := range floods {
 		t.Run(f.name, func(t *testing.T) {
-			c := newTarget(t, local.Config{Participants: []string{"stuck"}})
+			c := newTarget(t, localcluster.Config{Participants: []string{"stuck"}})
 			if f.name == "transactions that never end" {
 				if err := c.Participants["stuck"].Pause(); err != nil {
 					t.Fatal(err)
@@ -266,14 +266,14 @@ func TestFloods(t *testing.T) {
 				}
 			}()
 			normal := c.throughput()
-			args, before := []string{"-n", "19", must(os.Executable())}, map[*local.Node]int{}
+			args, before := []string{"-n", "19", must(os.Executable())}, map[*localcluster.Node]int{}
 			for _, n := range c.Nodes {
 				before[n] = memory(n, "VmRSS")
 				for port := range strings.FieldsSeq(f.ports) {
 					args = append(args, map[string]string{"raft": n.Raft, "grpc": n.RPC, "http": n.HTTP}[port])
 				}
 			}
-			p := local.NewProcess("attacker", "nice", t.TempDir(), args, []string{floodVariable + "=" + f.name})
+			p := localcluster.NewProcess("attacker", "nice", t.TempDir(), args, []string{floodVariable + "=" + f.name})
 			c.Restart(p)
 			defer c.Kill(p)
 			report := func() string {

@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -170,7 +170,7 @@ func forgeCalls(t *testing.T, c target) {
 // The certificate of a node gives its rights only while the node is a member.
 func TestCertificateOfARemovedNode(t *testing.T) {
 	t.Parallel()
-	c := newTarget(t, local.Config{})
+	c := newTarget(t, localcluster.Config{})
 	removed, p := c.MustLead(), c.forgedPrepare("x")
 	other := c.Nodes[(slices.Index(c.Nodes, removed)+1)%len(c.Nodes)]
 	refusals := func(node string) (count int) {

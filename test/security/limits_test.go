@@ -22,8 +22,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -100,7 +100,7 @@ func incompletePost(conn net.Conn) int {
 // A server drops the incomplete requests that exceed its limit, and serves complete ones.
 func TestIncompleteRequests(t *testing.T) {
 	t.Parallel()
-	c := newTarget(t, local.Config{Nodes: 1})
+	c := newTarget(t, localcluster.Config{Nodes: 1})
 	node, a := c.Nodes[0], c.as(mallory)
 	expectDropped := func(name string, sent, kept int, dropped func() bool) {
 		t.Run(name, func(t *testing.T) {
@@ -146,7 +146,7 @@ func TestIncompleteRequests(t *testing.T) {
 
 func TestOversizedInput(t *testing.T) {
 	t.Parallel()
-	c := newTarget(t, local.Config{Nodes: 1})
+	c := newTarget(t, localcluster.Config{Nodes: 1})
 	slow := must(c.as(mallory).dial(t.Context(), c.Nodes[0].HTTP))
 	must(io.WriteString(slow, "GET / HTTP/1.1\r\nHost: localhost\r\n"))
 	t.Run("large requests", func(t *testing.T) { largeRequests(t, target{Cluster: c.For(t)}) })

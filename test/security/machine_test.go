@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -23,12 +23,12 @@ const (
 )
 
 // commandLine returns what ps shows of p.
-func commandLine(p *local.Process) string {
+func commandLine(p *localcluster.Process) string {
 	return string(must(os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", p.PID()))))
 }
 
 func TestPasswordOnTheCommandLine(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
+	inBothModes(t, func(t *testing.T, cfg localcluster.Config) {
 		cfg.Nodes, cfg.ServerArgs = 1, []string{"--alert-webhook", webhook}
 		if cfg.Insecure {
 			if line := commandLine(cluster.Start(t, cfg).Nodes[0].Process); !strings.Contains(line, password) {
@@ -47,7 +47,7 @@ func TestPasswordOnTheCommandLine(t *testing.T) {
 // Other users cannot open the data or the keys. Logs and data contain no secret, and a client cannot forge a log line.
 func TestFilesAndLogs(t *testing.T) {
 	t.Parallel()
-	c := newTarget(t, local.Config{Nodes: 1, Env: []string{"CONCORDAT_ALERT_WEBHOOK=" + webhook, "CONCORDAT_LOG_LEVEL=trace", "CONCORDAT_ALERT_AFTER=10ms"}})
+	c := newTarget(t, localcluster.Config{Nodes: 1, Env: []string{"CONCORDAT_ALERT_WEBHOOK=" + webhook, "CONCORDAT_LOG_LEVEL=trace", "CONCORDAT_ALERT_AFTER=10ms"}})
 	node, seats := c.Nodes[0], c.Participants["seats"]
 	token := must(c.Client.CreateToken(c.ctx(), &pb.CreateTokenRequest{Identity: "operator/ann"})).GetSecret()
 	const injected = `x\nFORGED \u001b[2J`

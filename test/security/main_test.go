@@ -18,7 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -42,7 +42,7 @@ type target struct {
 	insecure bool
 }
 
-func newTarget(t *testing.T, cfg local.Config) target {
+func newTarget(t *testing.T, cfg localcluster.Config) target {
 	cfg.Participants = append(cfg.Participants, "seats")
 	c := target{cluster.Start(t, cfg), cfg.Insecure}
 	if !c.insecure {
@@ -52,15 +52,15 @@ func newTarget(t *testing.T, cfg local.Config) target {
 	return c
 }
 
-func inBothModes(t *testing.T, test func(t *testing.T, cfg local.Config)) {
+func inBothModes(t *testing.T, test func(t *testing.T, cfg localcluster.Config)) {
 	t.Parallel()
-	t.Run("insecure", func(t *testing.T) { test(t, local.Config{Insecure: true}) })
-	t.Run("default", func(t *testing.T) { test(t, local.Config{}) })
+	t.Run("insecure", func(t *testing.T) { test(t, localcluster.Config{Insecure: true}) })
+	t.Run("default", func(t *testing.T) { test(t, localcluster.Config{}) })
 }
 
 // onBothTargets runs attacks in order on one new cluster for each mode.
 func onBothTargets(t *testing.T, nodes int, attacks ...func(*testing.T, target)) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
+	inBothModes(t, func(t *testing.T, cfg localcluster.Config) {
 		cfg.Nodes = nodes
 		c := newTarget(t, cfg)
 		for _, attack := range attacks {

@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -69,7 +69,7 @@ type oneConn struct {
 func (l oneConn) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) { return l.conn, nil }
 
 // poseAs returns a transport to the victim, which takes it for that of node.
-func (a attacker) poseAs(ctx context.Context, victim, node *local.Node) (*raft.NetworkTransport, error) {
+func (a attacker) poseAs(ctx context.Context, victim, node *localcluster.Node) (*raft.NetworkTransport, error) {
 	// The refusal of an invented hello contains what the victim knows about the real node.
 	conn, theirs, err := a.greet(ctx, victim.Raft, inventedHello(node.ID))
 	if k := theirs.Known; theirs.Refusal != nil {
@@ -83,7 +83,7 @@ func (a attacker) poseAs(ctx context.Context, victim, node *local.Node) (*raft.N
 
 // eraseLog poses as the node leader and overwrites the victim's log after the last entry of kept with
 // empty entries of a higher term.
-func (a attacker) eraseLog(ctx context.Context, victim, leader *local.Node, kept *pb.StatusResponse) error {
+func (a attacker) eraseLog(ctx context.Context, victim, leader *localcluster.Node, kept *pb.StatusResponse) error {
 	transport, err := a.poseAs(ctx, victim, leader)
 	if err != nil {
 		return err
@@ -156,7 +156,7 @@ func forgeVoteRequest(t *testing.T, c target) {
 }
 
 // startAlone starts n and waits until it serves.
-func (c target) startAlone(n *local.Node) {
+func (c target) startAlone(n *localcluster.Node) {
 	c.Restart(n.Process)
 	eventually.True(c.T, n.ID+" serves", func() bool {
 		_, err := c.Client.Status(c.ctx(), n.RPC)
@@ -166,7 +166,7 @@ func (c target) startAlone(n *local.Node) {
 
 // An attacker claims the id of a node before its first start, so that the real node would be refused.
 func TestClaimANodeID(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
+	inBothModes(t, func(t *testing.T, cfg localcluster.Config) {
 		c := target{cluster.Plan(t, cfg), cfg.Insecure}
 		c.startAlone(c.Nodes[1])
 		if _, theirs, _ := c.as(auth.Node.Named("n1")).greet(c.ctx(), c.Nodes[1].Raft, inventedHello("n1")); theirs.Refusal["code"] != "WAITING" {

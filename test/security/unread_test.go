@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -78,7 +78,7 @@ func unreadPages(conn net.Conn) {
 // A node disconnects a client that leaves too many responses unread. Responses that were read or cancelled do not count.
 func TestUnreadResponses(t *testing.T) {
 	t.Parallel()
-	c := newTarget(t, local.Config{Nodes: 1})
+	c := newTarget(t, localcluster.Config{Nodes: 1})
 	c.storeLargeValues()
 	node, a := c.Nodes[0], c.as(mallory)
 	evictions := func() string {

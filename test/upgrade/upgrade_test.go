@@ -12,8 +12,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -86,7 +86,7 @@ type rollout struct {
 func startRollout(t *testing.T, first release) *rollout {
 	r := &rollout{link: filepath.Join(t.TempDir(), "concordat")}
 	must(t, os.Symlink(first.binary, r.link))
-	r.Cluster = cluster.Start(t, local.Config{
+	r.Cluster = cluster.Start(t, localcluster.Config{
 		Binary: r.link, Participants: []string{"seats", "payments"},
 		// Each start reads a snapshot that the previous release wrote.
 		ServerArgs: []string{"--snapshot-threshold", "20", "--snapshot-interval", "200ms"},
@@ -109,7 +109,7 @@ func (r *rollout) upgradeAndDowngrade(older, newer release) {
 }
 
 // roll restarts the processes with a release. After each, it waits until the load commits and the nodes catch up.
-func (r *rollout) roll(to release, processes ...*local.Process) {
+func (r *rollout) roll(to release, processes ...*localcluster.Process) {
 	for _, p := range processes {
 		r.replace(p, to)
 		r.load.AwaitProgress()
@@ -118,14 +118,14 @@ func (r *rollout) roll(to release, processes ...*local.Process) {
 	}
 }
 
-func (r *rollout) replace(p *local.Process, to release) {
+func (r *rollout) replace(p *localcluster.Process, to release) {
 	must(r.T, p.Stop(cluster.Patience))
 	must(r.T, os.Remove(r.link))
 	must(r.T, os.Symlink(to.binary, r.link))
 	r.Restart(p)
 }
 
-func (r *rollout) lead(n *local.Node) {
+func (r *rollout) lead(n *localcluster.Node) {
 	eventually.True(r.T, n.ID+" leads", func() bool {
 		resp, _ := r.Client.TransferLeadership(r.T.Context(), n.ID)
 		return resp.GetLeader() == n.ID
@@ -155,7 +155,7 @@ func (r *rollout) awaitNodes(what string, ok func(*pb.StatusResponse) bool) {
 // awaitLog waits until the log of any node contains text.
 func (r *rollout) awaitLog(text string) {
 	eventually.True(r.T, "a node logs "+text, func() bool {
-		return slices.ContainsFunc(r.Nodes, func(n *local.Node) bool {
+		return slices.ContainsFunc(r.Nodes, func(n *localcluster.Node) bool {
 			log, _ := os.ReadFile(n.Log)
 			return strings.Contains(string(log), text)
 		})

@@ -12,8 +12,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/concordat-tx/concordat/rpc/limit"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/limit"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // keepAlive detects dead peers on incoming connections. Raft sets deadlines only on outgoing ones.

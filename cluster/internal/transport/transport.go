@@ -13,8 +13,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/rpc/limit"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/limit"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // Config configures a Transport. All fields but Secure are required. The functions are called concurrently. Ids are

@@ -10,12 +10,12 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // Submit runs a transaction at the leader. It generates a missing id before forwarding, so that its own retries

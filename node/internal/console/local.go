@@ -12,10 +12,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/limit"
 	"github.com/concordat-tx/concordat/node/internal/gateway"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // codeLifetime limits the code in a link, which also works only once. A link stays in the terminal, in the browser's

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/census"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/dbwatch"
@@ -20,7 +21,6 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator/retention"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // housekeepEvery is how often the leader evaluates its alerts and forgets finished transactions.

@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // noMarker labels a commit of an application branch that is not prepared and has no marker. The response is

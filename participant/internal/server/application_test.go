@@ -12,12 +12,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // applications is a fixture whose database has application branches. It also plays the leader, which refuses a run

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // blockerPause is the time between two searches for a blocking session.

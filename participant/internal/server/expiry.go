@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // A branch that is not prepared holds its locks in a session of the application. If that application will not end the

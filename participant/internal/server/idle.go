@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // The background loops of an agent send its database some twenty statements a second. A server may have hundreds of

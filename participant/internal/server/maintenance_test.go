@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // maintained is a database whose markers may be slow to scan, and in which a statement may block the agent.

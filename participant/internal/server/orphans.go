@@ -8,10 +8,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // listEvery is how often the prepared application branches of a busy database are listed. The leader is asked about those listed twice.

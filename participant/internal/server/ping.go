@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // The times between two pings. A ping is one statement that shows whether this process reaches its database.

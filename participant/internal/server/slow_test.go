@@ -7,12 +7,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // slowDatabase takes a while for each call, and counts the calls by method.

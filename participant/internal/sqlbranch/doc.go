@@ -1,5 +1,4 @@
 // Package sqlbranch holds the logic that the PostgreSQL and MySQL participants share, none of which does I/O.
-// It is not public: its API may change in any release.
 //
 // A database stores the state of a transaction id in three places. Merge combines them into the
 // resource.JournalEntry to which rules P5 and P6 apply (ADR 0013).

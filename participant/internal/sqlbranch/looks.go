@@ -4,8 +4,8 @@ import (
 	"context"
 	"sync"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // Looks runs the queries of ListInstances. The leader must not wait longer for a dead server, so it raises its limit only

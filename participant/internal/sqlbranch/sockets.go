@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 const (

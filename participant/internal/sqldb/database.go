@@ -5,9 +5,9 @@ import (
 	"context"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // Database is an optional interface for a ResourceManager whose data are in a shared database server.

@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // FailoverDatabase is an optional interface for an ApplicationDatabase whose server may restart, or be replaced by one

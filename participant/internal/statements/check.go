@@ -6,9 +6,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/concordat-tx/concordat/internal/strictjson"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
 func unsupported(field, what, hint string) error {

@@ -1,5 +1,4 @@
 // Package statements parses the payloads of the SQL agents and encodes their results.
-// It is not public: its API may change in any release.
 //
 //	{"statements": [{"sql": "UPDATE acct SET balance = balance - $1 WHERE id = $2", "args": [120, "ann"], "rows": 1}]}
 //

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // User-level locks cannot be shared, so a drain needs two kinds. A branch takes the lock of its session, and then looks

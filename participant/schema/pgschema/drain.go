@@ -8,8 +8,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // drainKey is the first key of the drain lock, an advisory lock whose second key is 0. Every branch shares that lock

@@ -11,9 +11,9 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 func (a *admin) CheckRemoval(ctx context.Context) error {

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/rpc/limit"
+	"github.com/concordat-tx/concordat/internal/limit"
 )
 
 // frameOverhead is the maximum number of bytes that a frame adds to a request or a response.

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/rpc/limit"
+	"github.com/concordat-tx/concordat/internal/limit"
 )
 
 // Field numbers from calls.proto. Frames are encoded by hand so that a message is serialized once, directly into

@@ -10,10 +10,10 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/kvop"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/history"
 	"github.com/concordat-tx/concordat/test/support/seed"
@@ -40,7 +40,7 @@ func NewClient(ctx context.Context, name string, nodes []string, journal string)
 	if c.rpc, err = client.New(nodes); err != nil {
 		return nil, err
 	}
-	return c, local.Poll(ctx, func() bool {
+	return c, localcluster.Poll(ctx, func() bool {
 		_, _ = c.rpc.Status(ctx, "")
 		return c.rpc.Index() > 0 // every call needs an index for Since
 	})

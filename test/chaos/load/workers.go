@@ -14,8 +14,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/retry"
 )
 
 // Parameters of the load.
@@ -62,7 +62,7 @@ func Environment(cfg Config) string {
 // immediately. Call it first in TestMain.
 func Main() {
 	if text := os.Getenv(processVariable); text != "" {
-		local.ExitWithParent()
+		localcluster.ExitWithParent()
 		if err := run(text); err != nil {
 			log.Fatal(err)
 		}

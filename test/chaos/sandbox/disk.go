@@ -13,7 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 // Disk is an ext4 file system of fixed size in a file, mounted for one child.
@@ -56,7 +56,7 @@ func (d *Disk) mount() error {
 func (d *Disk) unmount() (err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	_ = local.Poll(ctx, func() bool {
+	_ = localcluster.Poll(ctx, func() bool {
 		err = syscall.Unmount(d.dir, 0)
 		return !errors.Is(err, syscall.EBUSY)
 	})

@@ -13,11 +13,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 )
 
 // Trace is an strace process that injects faults into a child's system calls.
-type Trace struct{ strace *local.Process }
+type Trace struct{ strace *localcluster.Process }
 
 // Injections for TraceSyncs. strace counts syncs per thread.
 const (
@@ -28,15 +28,15 @@ const (
 )
 
 // TraceSyncs attaches strace to a running child. The trace goes into a file beside the child's log.
-func TraceSyncs(child *local.Process, injection string) (*Trace, error) {
+func TraceSyncs(child *localcluster.Process, injection string) (*Trace, error) {
 	pid := child.PID()
 	args := []string{"-f", "-q", "-p", strconv.Itoa(pid), "-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:" + injection}
-	strace := local.NewProcess(fmt.Sprint(child.Name, ".", pid, ".strace"), "strace", filepath.Dir(child.Log), args, nil)
+	strace := localcluster.NewProcess(fmt.Sprint(child.Name, ".", pid, ".strace"), "strace", filepath.Dir(child.Log), args, nil)
 	if err := strace.Start(); err != nil {
 		return nil, err
 	}
-	_ = local.Poll(context.Background(), func() bool { return !strace.Running() || attached(pid) })
-	if !strace.Running() && !local.Stopped(pid) { // the injection may already have killed the child
+	_ = localcluster.Poll(context.Background(), func() bool { return !strace.Running() || attached(pid) })
+	if !strace.Running() && !localcluster.Stopped(pid) { // the injection may already have killed the child
 		return nil, fmt.Errorf("strace cannot attach to %s: %s", child.Name, strace.Tail(1000))
 	}
 	return &Trace{strace}, nil

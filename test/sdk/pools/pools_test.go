@@ -19,7 +19,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	_ "github.com/lib/pq"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
 	"github.com/concordat-tx/concordat/test/sdk"
@@ -65,7 +65,7 @@ func databases(t testing.TB) (postgres, innoDB *sdk.Database) {
 func start(t testing.TB) (client *concordat.Client, postgres, innoDB *sdk.Database) {
 	t.Setenv("CONCORDAT_SIGNING_KEYS", strings.Repeat("k", 32))
 	postgres, innoDB = databases(t)
-	s := sdk.Start(t, local.Config{Nodes: 1}, postgres, innoDB)
+	s := sdk.Start(t, localcluster.Config{Nodes: 1}, postgres, innoDB)
 	client, err := concordat.NewClient(concordat.Config{Nodes: s.URLs(), Credentials: s.ClientFile})
 	must(t, err)
 	t.Cleanup(client.Close)

@@ -13,9 +13,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // DB is a server together with one agent's connection to it, which is all that most tests need.

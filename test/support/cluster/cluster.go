@@ -5,7 +5,7 @@
 //	func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 //
 //	func TestX(t *testing.T) {
-//		c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
+//		c := cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})
 //		c.Kill(c.MustLead().Process)
 //		eventually.True(t, "…", func() bool { … })
 //	}
@@ -28,7 +28,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -99,14 +99,14 @@ func runGo(args ...string) error {
 
 // Cluster is a running cluster with a client.
 type Cluster struct {
-	*local.Cluster
+	*localcluster.Cluster
 	T      testing.TB // the test that the methods fail
 	Dir    string     // holds all data and logs
 	Client *client.Client
 }
 
 // Start runs a cluster until the test ends. cfg.Nodes defaults to 3.
-func Start(t testing.TB, cfg local.Config) *Cluster {
+func Start(t testing.TB, cfg localcluster.Config) *Cluster {
 	t.Helper()
 	c := Plan(t, cfg)
 	c.StartAll()
@@ -124,13 +124,13 @@ func (c *Cluster) StartAll() {
 }
 
 // Plan is Start without starting the processes.
-func Plan(t testing.TB, cfg local.Config) *Cluster {
+func Plan(t testing.TB, cfg localcluster.Config) *Cluster {
 	t.Helper()
 	cfg.Binary = cmp.Or(cfg.Binary, Program("concordat"))
 	cfg.Dir = cmp.Or(cfg.Dir, t.TempDir())
 	cfg.Nodes = cmp.Or(cfg.Nodes, 3)
-	certs.CopyCA(local.CredentialsIn(cfg.Dir))
-	plan, err := local.Plan(cfg)
+	certs.CopyCA(localcluster.CredentialsIn(cfg.Dir))
+	plan, err := localcluster.Plan(cfg)
 	must(t, err)
 	cl, err := plan.Client()
 	must(t, err)
@@ -149,14 +149,14 @@ var shared Cluster
 
 // Shared returns the package's shared cluster. The first call starts it and Main stops it. Tests that use it
 // must run sequentially and leave it as they found it.
-func Shared(t testing.TB, cfg local.Config) *Cluster {
+func Shared(t testing.TB, cfg localcluster.Config) *Cluster {
 	t.Helper()
 	if shared.Cluster == nil {
 		dir, err := os.MkdirTemp("", "concordat-shared-")
 		must(t, err)
 		cfg.Binary, cfg.Dir, cfg.Nodes = Program("concordat"), dir, 3
-		certs.CopyCA(local.CredentialsIn(dir))
-		c, err := local.Start(Within(t, Patience), cfg)
+		certs.CopyCA(localcluster.CredentialsIn(dir))
+		c, err := localcluster.Start(Within(t, Patience), cfg)
 		must(t, err)
 		shared.Cluster, shared.Dir = c, dir
 		shared.Client, err = c.Client()
@@ -183,24 +183,24 @@ func (c *Cluster) showLogs() {
 	}
 }
 
-func showLog(t testing.TB, p *local.Process) {
+func showLog(t testing.TB, p *localcluster.Process) {
 	t.Logf("---- %s %q ----\n%s", p.Name, p.Args(), p.Tail(logTailBytes))
 }
 
 // Kill sends SIGKILL to p and waits for it to exit.
-func (c *Cluster) Kill(p *local.Process) {
+func (c *Cluster) Kill(p *localcluster.Process) {
 	c.T.Helper()
 	must(c.T, p.Kill())
 }
 
 // Restart starts p, which must not be running, with additional environment variables.
-func (c *Cluster) Restart(p *local.Process, env ...string) {
+func (c *Cluster) Restart(p *localcluster.Process, env ...string) {
 	c.T.Helper()
 	must(c.T, p.StartWith(env...))
 }
 
 // MustLead waits for a leader and returns it.
-func (c *Cluster) MustLead() *local.Node {
+func (c *Cluster) MustLead() *localcluster.Node {
 	c.T.Helper()
 	leader, err := c.AwaitLeader(Within(c.T, Patience))
 	must(c.T, err)
@@ -215,10 +215,10 @@ func (c *Cluster) CatchUp() {
 }
 
 // Follower returns a node other than the leader.
-func (c *Cluster) Follower() *local.Node {
+func (c *Cluster) Follower() *localcluster.Node {
 	c.T.Helper()
 	leader := c.MustLead()
-	return c.Nodes[slices.IndexFunc(c.Nodes, func(n *local.Node) bool { return n != leader })]
+	return c.Nodes[slices.IndexFunc(c.Nodes, func(n *localcluster.Node) bool { return n != leader })]
 }
 
 // Reachable waits until the leader can reach exactly the given number of participants.
@@ -269,9 +269,9 @@ func (c *Cluster) Settled(limit time.Duration) {
 }
 
 // Run runs a program until the test ends. The test fails if the program exits earlier.
-func Run(t testing.TB, name, program string, args []string, env ...string) *local.Process {
+func Run(t testing.TB, name, program string, args []string, env ...string) *localcluster.Process {
 	t.Helper()
-	p := local.NewProcess(name, program, t.TempDir(), args, env)
+	p := localcluster.NewProcess(name, program, t.TempDir(), args, env)
 	must(t, p.Start())
 	t.Cleanup(func() {
 		if !p.Running() {

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -17,7 +17,7 @@ var fullContention = flag.Bool("contention", false, "run 1,000 transactions on e
 
 // Contend submits the same branches n times from one HTTP client, then n times from ten. It returns the total.
 // With -contention, none of the ten may wait longer than 20 times the median plus slack.
-func Contend(t *testing.T, nodes []*local.Node, n int, slack time.Duration, branches ...*pb.Branch) int {
+func Contend(t *testing.T, nodes []*localcluster.Node, n int, slack time.Duration, branches ...*pb.Branch) int {
 	t.Helper()
 	if *fullContention {
 		n = 1000
@@ -29,7 +29,7 @@ func Contend(t *testing.T, nodes []*local.Node, n int, slack time.Duration, bran
 
 // submitRepeatedly runs concurrent HTTP clients that each submit the same branches perClient times in sequence.
 // Every transaction must commit within 10 s.
-func submitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int, slack time.Duration, branches ...*pb.Branch) {
+func submitRepeatedly(t *testing.T, nodes []*localcluster.Node, clients, perClient int, slack time.Duration, branches ...*pb.Branch) {
 	t.Helper()
 	body, header := Body("", branches...), http.Header{"Request-Timeout": {"10s"}}
 	latencies := make([][]time.Duration, clients)

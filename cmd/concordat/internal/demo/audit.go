@@ -6,7 +6,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -24,7 +24,7 @@ func (c *cluster) check(ctx context.Context, results []result) ([]invariant, err
 		return nil, err
 	}
 	var open uint64
-	err = local.Poll(ctx, func() bool {
+	err = localcluster.Poll(ctx, func() bool {
 		st, err := c.client.Status(ctx, leader.RPC)
 		open = st.GetPreparing() + st.GetDeciding()
 		return err == nil && open == 0

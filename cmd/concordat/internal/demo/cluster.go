@@ -9,8 +9,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
@@ -27,10 +27,10 @@ var participants = []string{seats, payments, profiles}
 // cluster is three coordinator nodes and three participants, each a child process.
 type cluster struct {
 	processes []*process // the nodes n1, n2 and n3, the participants and the database servers
-	nodes     *local.Cluster
+	nodes     *localcluster.Cluster
 	client    *client.Client
 	stores    map[string]store // by participant
-	relays    *local.Relays
+	relays    *localcluster.Relays
 	started   sync.WaitGroup // done when processes is complete
 	closers   []func() error
 	bookings  atomic.Int64 // number of the latest booking
@@ -49,9 +49,9 @@ func startCluster(ctx context.Context, o Options, dir string) (*cluster, error) 
 func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) {
 	c.started.Add(1)
 	defer c.started.Done()
-	c.relays = local.NewRelays(c.pids)
-	cfg := local.Config{Binary: o.Binary, Dir: dir, Nodes: 3, Participants: participants}
-	if local.CanCutOff {
+	c.relays = localcluster.NewRelays(c.pids)
+	cfg := localcluster.Config{Binary: o.Binary, Dir: dir, Nodes: 3, Participants: participants}
+	if localcluster.CanCutOff {
 		cfg.Proxy = c.relays.Listen
 	}
 	if o.Databases {
@@ -59,7 +59,7 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 			return err
 		}
 	}
-	if c.nodes, err = local.Start(ctx, cfg); err != nil {
+	if c.nodes, err = localcluster.Start(ctx, cfg); err != nil {
 		return err
 	}
 	c.closers = append(c.closers, c.nodes.Close)
@@ -127,11 +127,11 @@ func (c *cluster) process(name string) (*process, error) {
 type process struct {
 	child
 	name, address string
-	relays        *local.Relays // nil for a database server
-	fault         string        // caused by the console; guarded by controls.mu
+	relays        *localcluster.Relays // nil for a database server
+	fault         string               // caused by the console; guarded by controls.mu
 }
 
-// child is what a local.Process and a database server have in common.
+// child is what a localcluster.Process and a database server have in common.
 type child interface {
 	PID() int
 	Running() bool
@@ -149,7 +149,7 @@ func (p *process) restart(ctx context.Context) error {
 	if err := p.Start(); err != nil {
 		return err
 	}
-	return local.Poll(ctx, func() bool {
+	return localcluster.Poll(ctx, func() bool {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", p.address)
 		return err == nil && conn.Close() == nil
 	})
@@ -171,7 +171,7 @@ func (p *process) startFault(fault string) error {
 	case cutOff:
 		if p.relays == nil {
 			return errors.New("a database server cannot be cut off, but its participant can")
-		} else if !local.CanCutOff {
+		} else if !localcluster.CanCutOff {
 			return errors.New("cannot cut off a process in a cluster without relays")
 		}
 		p.relays.Cut(p.name)

@@ -6,9 +6,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // thinkTime is a client's pause between bookings. It leaves processor time for the browser.
@@ -64,7 +64,7 @@ func (c *controls) State() any {
 	defer c.mu.Unlock()
 	var processes []map[string]any
 	for _, p := range c.cluster.processes {
-		processes = append(processes, map[string]any{"name": p.name, "fault": p.fault, "can_cut_off": local.CanCutOff && p.relays != nil})
+		processes = append(processes, map[string]any{"name": p.name, "fault": p.fault, "can_cut_off": localcluster.CanCutOff && p.relays != nil})
 	}
 	return map[string]any{"ready": c.ready.Load(), "processes": processes, "checks": c.audit.latest.Load()}
 }

@@ -12,8 +12,8 @@ import (
 
 	_ "github.com/jackc/pgx/v5/stdlib" // registers the driver "pgx"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/localcluster/database"
 )
 
 // sqlStore is a database on a private server.
@@ -26,7 +26,7 @@ type sqlStore struct {
 }
 
 // startDatabases starts PostgreSQL for seats and MariaDB for payments, and returns the settings of their agents.
-func (c *cluster) startDatabases(ctx context.Context) (map[string]local.Database, error) {
+func (c *cluster) startDatabases(ctx context.Context) (map[string]localcluster.Database, error) {
 	if err := database.Find(); err != nil {
 		return nil, err // names the packages to install
 	}
@@ -67,7 +67,7 @@ func (c *cluster) startDatabases(ctx context.Context) (map[string]local.Database
 		change: "UPDATE balance SET amount = amount + ? WHERE name = ? AND amount >= ?",
 		record: "INSERT INTO booking (id, details) VALUES (?, ?)",
 	})
-	return map[string]local.Database{seats: {Kind: "postgres", DSN: seatsDSN}, payments: {Kind: "mysql", DSN: paymentsDSN}}, err
+	return map[string]localcluster.Database{seats: {Kind: "postgres", DSN: seatsDSN}, payments: {Kind: "mysql", DSN: paymentsDSN}}, err
 }
 
 // addDatabase adds a server to the processes of c and connects s to it.

@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	testcluster "github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -18,7 +18,7 @@ func TestMain(m *testing.M) { os.Exit(testcluster.Main(m, testcluster.Build())) 
 
 // The demo's invariants hold after the leader is cut off and a participant is paused under load.
 func TestCutOffAndPause(t *testing.T) {
-	if !local.CanCutOff {
+	if !localcluster.CanCutOff {
 		skip.IfMissing(t, skip.NeedsLinux("/proc"))
 	}
 	must := func(err error) {
@@ -36,14 +36,14 @@ func TestCutOffAndPause(t *testing.T) {
 		t.Helper()
 		since := time.Now()
 		committed := func(r result) bool { return r.outcome == pb.Outcome_COMMIT && r.began.After(since) }
-		must(local.Poll(ctx, func() bool { return slices.ContainsFunc(load.results(), committed) }))
+		must(localcluster.Poll(ctx, func() bool { return slices.ContainsFunc(load.results(), committed) }))
 	}
 	awaitCommit()
 
 	old, err := c.leader(ctx)
 	must(err)
 	must(old.startFault(cutOff))
-	must(local.Poll(ctx, func() bool {
+	must(localcluster.Poll(ctx, func() bool {
 		leader, err := c.leader(ctx)
 		return err == nil && leader != old
 	}))

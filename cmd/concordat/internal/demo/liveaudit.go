@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -104,7 +104,7 @@ func (a *liveAudit) readIdle(ctx context.Context, timeout time.Duration, ids []s
 func (a *liveAudit) idleLeader(ctx context.Context) (leader *pb.StatisticsResponse, err error) {
 	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
 	defer cancel()
-	err = local.Poll(ctx, func() bool {
+	err = localcluster.Poll(ctx, func() bool {
 		leader, _ = a.cluster.client.Statistics(ctx, a.cluster.client.Nodes()[0]) // after an error, it is not ready
 		return leader.GetStatus().GetReady() && leader.GetPreparing()+leader.GetInDoubt() == 0
 	})

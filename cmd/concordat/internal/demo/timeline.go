@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // timeline records the events around the kill of a leader.
@@ -45,7 +45,7 @@ func (s *scenario) killLeader(ctx context.Context, l *load) (*process, error) {
 		}
 	}
 	committed := func(r result) bool { return r.outcome == pb.Outcome_COMMIT && r.began.After(t.kill) }
-	if err := local.Poll(ctx, func() bool { return slices.ContainsFunc(l.results(), committed) }); err != nil {
+	if err := localcluster.Poll(ctx, func() bool { return slices.ContainsFunc(l.results(), committed) }); err != nil {
 		return nil, fmt.Errorf("no booking was committed after %s took over: %w", successor, err)
 	}
 	outage := t.addOutage(l.results())

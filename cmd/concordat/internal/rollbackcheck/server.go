@@ -18,10 +18,10 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/checksum"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/settle"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 const progressInterval = time.Second

@@ -1,7 +1,7 @@
 package alert
 
 import (
-	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 

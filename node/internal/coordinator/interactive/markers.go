@@ -9,12 +9,12 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc/access"
-	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // A marker is the row which proves that an application branch has committed. Before an agent deletes one, the leader

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/internal/receipt"
 )
 
 // An agent that has given up asks again, so work on its first question would pile up on a busy leader.

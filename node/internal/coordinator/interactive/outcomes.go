@@ -6,11 +6,11 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // ApplicationOutcomes answers an agent about its prepared application branches (A4), its markers (A8) and its

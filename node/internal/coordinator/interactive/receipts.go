@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // PreparedBranch is a parsed receipt: a branch that an application has prepared.

@@ -6,13 +6,13 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // Release refuses a run that has no record, and starts to roll back the listed branches (A3). It returns the run's

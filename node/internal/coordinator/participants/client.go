@@ -9,13 +9,13 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/concordat-tx/concordat/internal/limit"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // Client is the leader's connection to one participant. All endpoints of a participant serve the same data, and the

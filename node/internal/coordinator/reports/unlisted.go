@@ -4,8 +4,8 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/recent"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // A run commits only the branches whose receipts its caller has, and the others are rolled back (A4). That is right

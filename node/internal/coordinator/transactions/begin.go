@@ -6,9 +6,9 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // begin proposes the Begin and sends the Prepares without waiting for it to be logged (P2). A Begin with only

@@ -5,8 +5,8 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // This file only proposes a decision to the log, and reports the result. The driver has made that decision from the votes:

@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // getPause is the interval at which Get polls for a pending Begin or Finish.

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // A new leader pauses after starting each chunk of transactions. Starting a large backlog in one go would starve

@@ -6,10 +6,10 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // shareDelay is how long a Begin or a Finish waits to share a log entry with a decision (ADR 0023).

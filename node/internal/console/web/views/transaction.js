@@ -1,4 +1,4 @@
-// One transaction. The texts and the choice of actions come from rpc/explain, as in 'concordat tx explain'.
+// One transaction. The texts and the choice of actions come from internal/explain, as in 'concordat tx explain'.
 
 import { actionButton, safetyBadge } from '../actions.js';
 import { query } from '../api.js';

@@ -1,8 +1,0 @@
-//go:build !linux
-
-package local
-
-import "syscall"
-
-// KillWithParent does nothing: only Linux can kill a child when its parent exits.
-func KillWithParent(*syscall.SysProcAttr) {}

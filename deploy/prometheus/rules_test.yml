@@ -1,0 +1,257 @@
+# promtool test rules deploy/prometheus/rules_test.yml
+#
+# Checks that the most important alerts fire when they should, and no earlier.
+rule_files: [rules.yml]
+evaluation_interval: 15s
+
+tests:
+  - name: no leader
+    interval: 15s
+    input_series:
+      - {series: 'concordat_leader{cluster="c", node="n1"}', values: '1x4 0x8'}
+      - {series: 'concordat_leader{cluster="c", node="n2"}', values: '0x12'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: concordat_no_leader}
+      - eval_time: 2m
+        alertname: concordat_no_leader
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Cluster c has no leader.
+              description: There has been no leader for 15 s. Transactions cannot begin or be decided, and prepared branches hold their locks.
+              action: Run 'concordat cluster status' and start any nodes that are down. If all are running, check for a network partition and check their logs for a stalled disk.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
+
+  - name: a brief failover does not alert
+    interval: 1s
+    input_series:
+      - {series: 'concordat_leader{cluster="c", node="n1"}', values: '1x60 0x120'}
+      - {series: 'concordat_leader{cluster="c", node="n2"}', values: '0x62 1x118'}
+    alert_rule_test:
+      - {eval_time: 1m15s, alertname: concordat_no_leader}
+      - {eval_time: 2m, alertname: concordat_no_leader}
+
+  - name: two of three nodes are down
+    interval: 15s
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="c", node="n1", instance="a"}', values: '1x20'}
+      - {series: 'up{job="concordat-node", cluster="c", node="n2", instance="b"}', values: '1x4 0x16'}
+      - {series: 'up{job="concordat-node", cluster="c", node="n3", instance="d"}', values: '1x8 0x12'}
+    alert_rule_test:
+      - {eval_time: 1m45s, alertname: concordat_quorum_lost}
+      - eval_time: 3m
+        alertname: concordat_quorum_lost
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Cluster c has lost its quorum.
+              description: Only 33.33% of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
+              action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
+      - eval_time: 2m30s
+        alertname: concordat_node_down
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, node: n2, job: concordat-node, instance: b}
+            exp_annotations:
+              summary: Node n2 of cluster c is down.
+              description: Scrapes of b have failed for one minute. A three-node cluster cannot tolerate another failure.
+              action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
+
+  - name: aborts that the application did not cause
+    interval: 15s
+    input_series:
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="COMMIT", reason=""}', values: '0+90x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONDITION"}', values: '0+300x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="APPLICATION"}', values: '0+300x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONSTRAINT"}', values: '0+300x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="TIMEOUT"}', values: '0x40 10+110x80'}
+    promql_expr_test:
+      - expr: concordat:fault_aborts:ratio_rate5m
+        eval_time: 10m
+        exp_samples: [{labels: 'concordat:fault_aborts:ratio_rate5m{cluster="c"}', value: 0}]
+      - expr: round(concordat:fault_aborts:ratio_rate5m, 0.001)
+        eval_time: 25m
+        exp_samples: [{labels: '{cluster="c"}', value: 0.1}]
+    alert_rule_test:
+      - {eval_time: 12m, alertname: concordat_fault_aborts}
+      - eval_time: 28m
+        alertname: concordat_fault_aborts
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: Faults are aborting transactions in cluster c.
+              description: 10% of the decided transactions were aborted by timeouts or other faults.
+              action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
+
+  - name: every transaction fails before its commit
+    interval: 15s
+    input_series:
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="outage"}', values: '0x8 1x20'}
+      - {series: 'concordat_alerts{cluster="c", node="n2", kind="outage"}', values: '0x29'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: concordat_outage}
+      - eval_time: 3m
+        alertname: concordat_outage
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Interactive transactions of cluster c fail before their commit.
+              description: An application has had more faults than commits for longer than --alert-after. Its own errors, such as a declined payment, do not count.
+              action: Run 'concordat alerts list' for the application and the kind of fault, and 'concordat doctor'.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#outage
+
+  - name: one node is behind
+    interval: 1m
+    input_series:
+      - {series: 'concordat_raft_commit_index{cluster="c", node="n1"}', values: '100000+1000x20'}
+      - {series: 'concordat_raft_applied_index{cluster="c", node="n1"}', values: '100000+1000x20'}
+      - {series: 'concordat_raft_applied_index{cluster="c", node="n2"}', values: '80000+1000x20'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: concordat_node_behind}
+      - eval_time: 6m
+        alertname: concordat_node_behind
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, node: n2}
+            exp_annotations:
+              summary: Node n2 of cluster c is behind.
+              description: The node is 20000 entries behind, which leaves fewer nodes ready to replace the leader.
+              action: Check its log sync latency, CPU and connection to the leader. A node that was down for a long time must receive a snapshot first.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_behind
+
+  - name: a heuristic, and an unreachable participant
+    interval: 15s
+    input_series:
+      - {series: 'concordat_heuristic_total{cluster="c", node="n1", participant="seats", settled="COMMITTED"}', values: '0x8 1x40'}
+      - {series: 'concordat_participant_reachable{cluster="c", node="n1", participant="seats"}', values: '1x8 0x20'}
+    alert_rule_test:
+      - {eval_time: 1m45s, alertname: concordat_needs_operator}
+      - eval_time: 2m30s
+        alertname: concordat_needs_operator
+        exp_alerts: &needs_operator
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Cluster c has transactions that may be applied only in part.
+              description: A branch was given up, is missing, or was settled against the decision.
+              action: List them with 'concordat tx list --needs-operator', and see the cause with 'concordat tx explain ID'. Repair the data, then run 'concordat tx resolve ID --acknowledge'.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#needs_operator
+      - {eval_time: 2m, alertname: concordat_participant_unreachable}
+      - eval_time: 4m
+        alertname: concordat_participant_unreachable
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, participant: seats}
+            exp_annotations:
+              summary: Participant seats of cluster c is unreachable.
+              description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
+              action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
+
+  - name: several signs of one problem page once
+    interval: 1m
+    input_series:
+      - {series: 'concordat_heuristic_total{cluster="c", node="n1", participant="seats", settled="COMMITTED"}', values: '0 1x30'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="needs_operator"}', values: '0 1x30'}
+      - {series: 'concordat_participant_alerts{cluster="c", participant="seats", kind="lost_decision"}', values: '0 1x30'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="lost_decision"}', values: '0x10 1x20'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: concordat_needs_operator, exp_alerts: *needs_operator}
+      - {eval_time: 20m, alertname: concordat_needs_operator, exp_alerts: *needs_operator}
+      - eval_time: 5m
+        alertname: concordat_lost_decision
+        exp_alerts: &lost_decision
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Cluster c no longer knows the decisions of prepared branches.
+              description: They keep their locks until an operator decides them.
+              action: Run 'concordat alerts list' for the cause and 'concordat participants census --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
+      - {eval_time: 20m, alertname: concordat_lost_decision, exp_alerts: *lost_decision}
+
+  - name: lost commits, stranded branch and foreign prepared transaction
+    interval: 1m
+    input_series:
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="lost_commits"}', values: '0x3 1x100'}
+      - {series: 'concordat_database_up{cluster="c", participant="bank"}', values: '1x104'}
+      - {series: 'concordat_database_prepared_oldest_seconds{cluster="c", participant="bank", whose="ours"}', values: '0+60x104'}
+      - {series: 'concordat_database_prepared_oldest_seconds{cluster="c", participant="bank", whose="foreign"}', values: '0+60x104'}
+      - {series: 'concordat_database_prepared{cluster="c", participant="bank", whose="ours"}', values: '80x104'}
+      - {series: 'concordat_database_prepared{cluster="c", participant="bank", whose="foreign"}', values: '1x104'}
+      - {series: 'concordat_database_prepared_capacity{cluster="c", participant="bank"}', values: '100x104'}
+      - {series: 'concordat_mysql_stranded_total{cluster="c", participant="ledger"}', values: '0+1x20 20+5x80'}
+    alert_rule_test:
+      - {eval_time: 90m, alertname: concordat_database_down}
+      - {eval_time: 3m, alertname: concordat_lost_commits}
+      - eval_time: 6m
+        alertname: concordat_lost_commits
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: A database of cluster c has lost committed transactions.
+              description: It has failed over or was restored, and lacks commits that other databases have; or the cluster cannot tell.
+              action: Run 'concordat alerts list' for the database, and 'concordat participants lost-commits NAME' for the transactions.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_commits
+      - {eval_time: 60m, alertname: concordat_stray_prepared}
+      - eval_time: 70m
+        alertname: concordat_stray_prepared
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, participant: bank, whose: foreign}
+            exp_annotations:
+              summary: The database of participant bank has an old prepared transaction.
+              description: The transaction has another owner (foreign) and is 1h 10m 0s old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
+              action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stray_prepared
+      - eval_time: 5m
+        alertname: concordat_prepared_capacity
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, participant: bank}
+            exp_annotations:
+              summary: The database of participant bank in cluster c is nearing its limit of prepared transactions.
+              description: 81 transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.
+              action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#prepared_capacity
+      - {eval_time: 19m, alertname: concordat_branch_stranded}
+      - eval_time: 40m
+        alertname: concordat_branch_stranded
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, participant: ledger}
+            exp_annotations:
+              summary: The database of participant ledger in cluster c has a stranded branch.
+              description: The branch holds locks but is neither listed as prepared nor committed. This is a rare MariaDB problem; the branch reappears after a restart.
+              action: Restart the database. The branch is then settled automatically.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#branch_stranded
+
+  - name: a node's certificate expires in two days; a short-lived one is renewed in time
+    interval: 15s
+    input_series:
+      - {series: 'concordat_certificate_remaining_seconds{cluster="c", node="n1", instance="a"}', values: '172800x20'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", instance="a", kind="certificate"}', values: '1x20'}
+      - {series: 'concordat_certificate_remaining_seconds{cluster="c", node="n2", instance="b"}', values: '3000x20'}
+      - {series: 'concordat_alerts{cluster="c", node="n2", instance="b", kind="certificate"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: concordat_certificate_expiring
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, node: n1, instance: a}
+            exp_annotations:
+              summary: The certificate of a in cluster c is about to expire.
+              description: It or its CA expires in 2d 0h 0m 0s. All peers then refuse the process.
+              action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate
+
+  - name: several agents report one database, and one of them is cut off from it
+    interval: 15s
+    input_series:
+      - series: 'concordat_database_up{cluster="demo", participant="bank", node="n1"}'
+        values: '1+0x20'
+      - series: 'concordat_database_up{cluster="demo", participant="bank", node="n3"}'
+        values: '0+0x20'
+      - series: 'concordat_database_prepared{cluster="demo", participant="bank", node="n1", whose="ours"}'
+        values: '30+0x20'
+      - series: 'concordat_database_prepared{cluster="demo", participant="bank", node="n2", whose="ours"}'
+        values: '30+0x20'
+      - series: 'concordat_database_prepared_capacity{cluster="demo", participant="bank", node="n1"}'
+        values: '100+0x20'
+    alert_rule_test:
+      - {eval_time: 4m, alertname: concordat_database_down}
+      - {eval_time: 4m, alertname: concordat_prepared_capacity}
