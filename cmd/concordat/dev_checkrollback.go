@@ -145,7 +145,7 @@ No rolled-back transaction included %s. The usual causes:
 A transaction included %s, but these writes were not part of it. The usual causes:
   - They went through a second pool or data source, or a client, that is not wrapped.
   - They ran on another thread, such as that of an executor or a circuit breaker.
-  - They ran before or after the transaction, were marked as local, or used a one-phase commit.`
+  - They ran before or after the transaction, were marked as outside work, or used a one-phase commit.`
 
 	adviceForChanges = `
 The changes are still in the database. Reset the data before you check again, because a write of the

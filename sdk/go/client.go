@@ -99,11 +99,11 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 // deadline of ctx, or for 30 s if it has none. If a participant rejects its payload, the error is [ErrAborted].
 // A repeated call [WithID] and the same payloads returns the first outcome.
 //
-// Inside a run it is an error, because it would commit alone: use [AddBranch], or a [Local] context.
+// Inside a run it is an error, because it would commit alone: use [AddBranch], or an [Outside] context.
 func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Option) (Result, error) {
 	switch {
 	case request.From(ctx) != nil:
-		return Result{}, &Error{Message: "Submit inside a run would commit alone; use AddBranch, or a context of concordat.Local if it may commit alone"}
+		return Result{}, &Error{Message: "Submit inside a run would commit alone; use AddBranch, or a context of concordat.Outside if it may commit alone"}
 	case len(branches) == 0:
 		return Result{}, &Error{Reason: "INVALID_ARGUMENT", Message: "Submit needs 1 to 64 branches, got none"}
 	}

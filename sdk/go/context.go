@@ -49,13 +49,13 @@ func Independent(ctx context.Context) error {
 	return nil
 }
 
-// Local returns a context for work that takes no part in the run: its statements commit by themselves on another
+// Outside returns a context for work that takes no part in the run: its statements commit by themselves on another
 // connection, also on a strict pool, and its calls have no header. It is cancelled with ctx, so use
 // [context.WithoutCancel] too for work that outlives the request.
-func Local(ctx context.Context) context.Context { return request.Local(ctx) }
+func Outside(ctx context.Context) context.Context { return request.Outside(ctx) }
 
 // AfterCommit calls f once the run has committed, unless a database transaction that is open now, and not read-only, is
-// rolled back. ctx has ended by then, so f gets a [Local] context with the same values, and without a deadline. Its
+// rolled back. ctx has ended by then, so f gets an [Outside] context with the same values, and without a deadline. Its
 // statements commit by themselves, outside the transaction.
 //
 // Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or the
@@ -93,7 +93,7 @@ func AfterRollback(ctx context.Context, f func(context.Context)) error {
 
 // bindCallback gives f a context that it can use after the request has ended.
 func bindCallback(ctx context.Context, f func(context.Context)) func() {
-	return func() { f(Local(context.WithoutCancel(ctx))) }
+	return func() { f(Outside(context.WithoutCancel(ctx))) }
 }
 
 // AddBranch adds a payload to the run, for a participant that prepares it when the run commits. It is how a key-value

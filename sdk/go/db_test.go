@@ -337,7 +337,7 @@ func TestMismatchedContexts(t *testing.T) {
 	}
 	is(t, inTx(func(context.Context) context.Context { return background }), ErrRollbackOnly)
 	equal(t, "statements", w.matching("UPDATE"), "")
-	is(t, inTx(Local), nil)
+	is(t, inTx(Outside), nil)
 	equal(t, "statements", w.matching("UPDATE|PREPARE"), "UPDATE")
 
 	var ended context.Context
@@ -362,8 +362,8 @@ func TestBackgroundWorkIsToldToUseLocal(t *testing.T) {
 		var detached context.Context
 		_, _ = w.Transaction(background, func(ctx context.Context) error { detached = context.WithoutCancel(ctx); return end(ctx) })
 
-		equal(t, "the error advises Local", strings.Contains(fmt.Sprint(w.write(detached)), "concordat.Local"), true)
-		must(t, w.write(Local(detached)))
+		equal(t, "the error advises Outside", strings.Contains(fmt.Sprint(w.write(detached)), "concordat.Outside"), true)
+		must(t, w.write(Outside(detached)))
 	}
 }
 
@@ -373,7 +373,7 @@ func TestPoolIsStrictByDefault(t *testing.T) {
 	is(t, err, ErrNoTransaction)
 	_, err = db.Begin()
 	is(t, err, ErrNoTransaction)
-	_, err = db.ExecContext(Local(background), "UPDATE a")
+	_, err = db.ExecContext(Outside(background), "UPDATE a")
 	must(t, errors.Join(err, db.Ping(), db.QueryRow("SELECT VERSION()").Scan(new(string))))
 	is(t, db.QueryRow("SELECT VERSION(), f()").Err(), ErrNoTransaction)
 }

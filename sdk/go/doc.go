@@ -39,7 +39,7 @@
 // sqlc's queries. A statement without that context would commit outside the transaction, so it fails with
 // [ErrNoTransaction], also in an ordinary request: the pool is strict.
 //
-// Work outside any request, such as a migration or a job, must say so: mark its context with [Local], or give it the pool
+// Work outside any request, such as a migration or a job, must say so: mark its context with [Outside], or give it the pool
 // that you have passed to WrapDB.
 //
 // In an existing application, start with the option [Lenient]. A strict pool would break the requests and jobs that pass no

@@ -130,8 +130,8 @@ func ExampleNewTestClient() {
 }
 
 // The audit row stays even if the run is rolled back.
-func ExampleLocal() {
-	if _, err := bank.ExecContext(concordat.Local(ctx), "INSERT INTO audit (event) VALUES ('attempt')"); err != nil {
+func ExampleOutside() {
+	if _, err := bank.ExecContext(concordat.Outside(ctx), "INSERT INTO audit (event) VALUES ('attempt')"); err != nil {
 		log.Print(err)
 	}
 }

@@ -32,7 +32,7 @@ func (s *Service) Middleware(next http.Handler) http.Handler {
 //
 // A call without a response, or with a status of 400 or more, leaves nothing, and the run may continue. Any other
 // response must have receipts, or the call fails with [ErrMissingReceipt]. So make calls to servers that take no part
-// with a [Local] context.
+// with an [Outside] context.
 //
 // In a transaction [WithHold], it keeps each request body in memory, because it may have to try several replicas.
 // A redirect to another origin (scheme, host or port) fails the run.

@@ -286,11 +286,11 @@ func TestCallInProgressForbidsTheCommit(t *testing.T) {
 	is(t, err, ErrRollbackOnly)
 }
 
-func TestLocalCallHasNoHeader(t *testing.T) {
+func TestOutsideCallHasNoHeader(t *testing.T) {
 	w := newWorld(t)
 	url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { fmt.Fprint(rw, req.Header["Concordat-Transaction"]) }))
 	_, err := w.Transaction(background, func(ctx context.Context) error {
-		_, body, err := fetch(Local(ctx), url, newHeader())
+		_, body, err := fetch(Outside(ctx), url, newHeader())
 		equal(t, "header", body, "[]")
 		return err
 	})
@@ -397,12 +397,12 @@ func TestNotFoundWhoseIsolationLevelIsUnknown(t *testing.T) {
 	is(t, err, ErrRollbackOnly)
 }
 
-func TestResetOfALocalConnectionIsNoLostContext(t *testing.T) {
+func TestResetOfAnOutsideConnectionIsNoLostContext(t *testing.T) {
 	w := newWorld(t)
 	_, err := w.Transaction(background, func(ctx context.Context) error {
-		conn, err := w.db.Conn(Local(ctx))
+		conn, err := w.db.Conn(Outside(ctx))
 		must(t, err)
-		_, err = conn.ExecContext(Local(ctx), "SET app.tenant = 1")
+		_, err = conn.ExecContext(Outside(ctx), "SET app.tenant = 1")
 		must(t, err)
 		_, err = conn.ExecContext(background, "RESET app.tenant")
 		must(t, errors.Join(err, conn.Close()))
@@ -421,7 +421,7 @@ func TestLostContextOnTheGoroutineOfARun(t *testing.T) {
 	})))
 
 	_, err := w.Transaction(background, func(ctx context.Context) error {
-		_, err := w.Transaction(Local(ctx), fetchAll(url))
+		_, err := w.Transaction(Outside(ctx), fetchAll(url))
 		must(t, err)
 
 		is(t, w.write(background), ErrNoTransaction)

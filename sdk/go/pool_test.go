@@ -30,7 +30,7 @@ func TestLenientPoolLogsEachPlaceWithoutAContextOnce(t *testing.T) {
 	// What the message advises is not logged.
 	_, _, err := fetch(background, url)
 	must(t, err)
-	must(t, w.write(Local(background)))
+	must(t, w.write(Outside(background)))
 	_, err = w.Transaction(background, w.write)
 	must(t, err)
 	equal(t, "log", logged.matching("lenient"), "")
@@ -81,7 +81,7 @@ func TestLimitsOnTheWrappedPoolAreLogged(t *testing.T) {
 			for range 100 {
 				var open []*sql.Tx
 				for range clients {
-					tx, err := db.BeginTx(Local(background), nil)
+					tx, err := db.BeginTx(Outside(background), nil)
 					must(t, err)
 					open = append(open, tx)
 				}

@@ -117,10 +117,10 @@ func TestCurrentID(t *testing.T) {
 	client := newTestClient(t, TestConfig{})
 	defer client.Close()
 
-	var inRun, inLocal string
+	var inRun, inOutside string
 	result, _ := client.Transaction(background, func(ctx context.Context) error {
-		inRun, inLocal = CurrentID(ctx), CurrentID(Local(ctx))
+		inRun, inOutside = CurrentID(ctx), CurrentID(Outside(ctx))
 		return errors.New("declined")
 	}, WithID("order-1"))
-	equal(t, "ids", fmt.Sprintf("%q %q %q", result.ID, inRun, inLocal), `"order-1" "order-1" ""`)
+	equal(t, "ids", fmt.Sprintf("%q %q %q", result.ID, inRun, inOutside), `"order-1" "order-1" ""`)
 }

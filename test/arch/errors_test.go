@@ -139,7 +139,7 @@ A string that only adds an instruction to another message needs no quote: assign
 
 var (
 	// optOut matches a remedy that takes work out of the transaction.
-	optOut = regexp.MustCompile(`(?i)concordat\.(local|lenient|ignore)\b|\blocal\(\)|as local work|"LOCAL": True|BEAN\.enabled=false|` +
+	optOut = regexp.MustCompile(`(?i)concordat\.(outside|lenient|ignore)\b|\boutside\(\)|as outside work|"OUTSIDE": True|BEAN\.enabled=false|` +
 		`incoming(=|: | to )['"]?ignore|suspension=commit-alone`)
 	priceOfOptOut = regexp.MustCompile(`commits? alone|survive a rollback`)
 )

@@ -160,7 +160,7 @@ var admissionCases = []Case{
 		})
 	}},
 	{Name: "L6/the session stays usable after a server that is not admitted has refused its branch", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
-		x, id := c.Row("strict"), Local(session(c, "strict"))
+		x, id := c.Row("strict"), Outside(session(c, "strict"))
 		before := c.Script(id).OK(Any).Last()
 
 		admit := suspendAdmission(c)
@@ -182,7 +182,7 @@ var admissionCases = []Case{
 
 		// The pool may hand out the dead connection, which is an error without the library too.
 		c.Eventually("the pool has replaced its only connection", func() bool {
-			r := c.Script(Local(id))
+			r := c.Script(Outside(id))
 			return r.Error.Kind == "" && r.Last() != old
 		})
 
@@ -260,7 +260,7 @@ func meetsDrain(c *C) {
 		failsWithConflict(c, proxy(c, nil), form, "SERIALIZATION_FAILURE").Fails("conflict", "being drained")
 	}
 	c.Script(InOnePhase(x.Exec(1)).With("max_retries", 0)).Fails("conflict", "being drained")
-	c.Script(Local(x.Exec(10))).OK()
+	c.Script(Outside(x.Exec(10))).OK()
 
 	commitsInARetry(c, proxy(c, nil), forms[0], c.InRun(2, c.Then(func() { mayReopen.Set(); reopened() })))
 	x.Is(112)

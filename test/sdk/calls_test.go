@@ -169,9 +169,9 @@ var aloneCases = []Case{
 		c.Script(x.Exec(1), Try(Transaction(x.Exec(2), Fail(500))), Transaction(x.Exec(4)), Query("strict", x.Select())).OK("105")
 		x.Is(105)
 	}},
-	{Name: "L4/a transaction function in local work begins a new transaction", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
+	{Name: "L4/a transaction function in outside work begins a new transaction", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
-		c.Request(x.Add(1), Local(Transaction(y.Add(1)), Try(Transaction(y.Add(2), Fail(500)))), Fail(500)).Fails("other", "failed on purpose")
+		c.Request(x.Add(1), Outside(Transaction(y.Add(1)), Try(Transaction(y.Add(2), Fail(500)))), Fail(500)).Fails("other", "failed on purpose")
 		y.Is(101)
 	}},
 	{Name: "L4/an ordinary request inherits no run from its HTTP connection", Layer: AdapterRule, Run: func(c *C) {
@@ -194,18 +194,18 @@ var aloneCases = []Case{
 		c.UseStrict()
 		c.Request(Op("lost", Try(c.Row("strict").Exec(1))), Fail(500)).Fails(Any).Yields("no-transaction")
 	}},
-	{Name: "L4/local work commits by itself and sends no header", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+	{Name: "L4/outside work commits by itself and sends no header", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		spy, sent := c.Spy()
-		c.Request(x.Add(1), c.InRun(1, Local(audit.Add(1), Begin("a", audit.Add(2)), x.Read(), spy, c.Replies(200))), x.Read(), Fail(500)).
+		c.Request(x.Add(1), c.InRun(1, Outside(audit.Add(1), Begin("a", audit.Add(2)), x.Read(), spy, c.Replies(200))), x.Read(), Fail(500)).
 			Fails("other", "failed on purpose").Yields("100", "101")
 		audit.Is(103)
-		c.Check(sent(1)[0] == Sent{}, "a local call has a header")
+		c.Check(sent(1)[0] == Sent{}, "an outside call has a header")
 	}},
-	{Name: "L4/local work may use a strict pool", Layer: AdapterRule, Run: func(c *C) {
+	{Name: "L4/outside work may use a strict pool", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
-		c.Script(Local(x.Exec(1)), Transaction(Local(x.Exec(2)), Fail(500))).Fails("other", "failed on purpose")
+		c.Script(Outside(x.Exec(1)), Transaction(Outside(x.Exec(2)), Fail(500))).Fails("other", "failed on purpose")
 		x.Is(103)
 	}},
 }
@@ -262,6 +262,6 @@ var routeCases = []Case{
 	}},
 	{Name: "L12/an adapter can ask whether a transaction is active", Layer: ProtocolRule, Run: func(c *C) {
 		active := Op("active")
-		c.Script(active, Transaction(active, c.Call(active), Local(active)), active).OK("false", "true", "true", "false", "false")
+		c.Script(active, Transaction(active, c.Call(active), Outside(active)), active).OK("false", "true", "true", "false", "false")
 	}},
 }

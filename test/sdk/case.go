@@ -172,9 +172,9 @@ func (c *C) UseStrict() {
 // setSession changes the one session of the strict pool until the case ends.
 func setSession(c *C, set, reset string) {
 	c.UseStrict()
-	c.Script(Local(Exec("strict", set))).OK()
+	c.Script(Outside(Exec("strict", set))).OK()
 	c.Cleanup(func() {
-		r, err := c.App.Post(context.Background(), "/run", nil, Local(Exec("strict", reset)))
+		r, err := c.App.Post(context.Background(), "/run", nil, Outside(Exec("strict", reset)))
 		c.Check(err == nil && r.Status == 200, "%s: %v, %v", reset, r.Message, err)
 	})
 }

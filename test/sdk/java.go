@@ -106,7 +106,7 @@ var javaCases = []Case{
 	{Name: "JDBC/a connection from before the run lends itself to the branch", Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
-		c.Script(Op("connection", Transaction(x.Exec(1)), Local(x.Exec(2))).With("db", "strict")).OK()
+		c.Script(Op("connection", Transaction(x.Exec(1)), Outside(x.Exec(2))).With("db", "strict")).OK()
 		x.Is(103)
 	}},
 	{Name: "JDBC/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
@@ -131,9 +131,9 @@ var javaCases = []Case{
 		x := c.Row("a")
 		c.Script(Begin("a", Transaction(Try(x.Add(1))))).Fails("rollback-only", "inside the transaction function")
 	}},
-	{Name: "JDBC/local work cannot use a connection with an open transaction of the run", BothRoles: true, Run: func(c *C) {
+	{Name: "JDBC/outside work cannot use a connection with an open transaction of the run", BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
-		c.Request(Begin("a", x.Add(1), Local(y.Add(1)))).Fails("other", "another connection")
+		c.Request(Begin("a", x.Add(1), Outside(y.Add(1)))).Fails("other", "another connection")
 	}},
 	{Name: "JDBC/a response cannot begin inside a local transaction", Run: func(c *C) {
 		c.Serve(Begin("a", c.Row("a").Add(1), write(10).With("flush", true))).Answers(500, "failed rollback-only")
@@ -271,11 +271,11 @@ var javaCases = []Case{
 		c.Script(x.Read(), Transaction(increment, c.Then(func() { x.Is(100) }), c.InRun(1, c.Replies(409, "failed conflict"))), increment).OK()
 		x.Is(102)
 	}},
-	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.local says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.outside says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		method, template := Op("requires_new", audit.Add(1)), Op("requires_new_template", audit.Add(10))
-		c.Request(Begin("a", template)).Fails("rollback-only", "Concordat.local")
-		c.Request(method, Begin("a", x.Add(1), method, Local(template), x.Add(1)), method, x.Add(1), Fail(500)).Fails("other", "failed on purpose")
+		c.Request(Begin("a", template)).Fails("rollback-only", "Concordat.outside")
+		c.Request(method, Begin("a", x.Add(1), method, Outside(template), x.Add(1)), method, x.Add(1), Fail(500)).Fails("other", "failed on purpose")
 		x.Unlocked()
 		c.Request(Begin("a", x.Add(2), method), method, x.Add(2)).OK()
 		x.Is(104)
@@ -304,7 +304,7 @@ var javaCases = []Case{
 		x, done := c.Row("a"), c.Event("the callback has run")
 		c.Request(Op("async", x.Add(1))).Fails(Any, "another thread")
 		c.Request(Op("async", c.Call())).Fails(Any, "another thread")
-		c.Request(x.Read(), Op("async", Local(c.Row("a").Read())), AfterCommit(Op("async", x.Add(2)), c.Then(done.Set))).OK()
+		c.Request(x.Read(), Op("async", Outside(c.Row("a").Read())), AfterCommit(Op("async", x.Add(2)), c.Then(done.Set))).OK()
 		done.Wait()
 		x.Is(102)
 	}},

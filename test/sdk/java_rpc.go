@@ -104,7 +104,7 @@ var javaRPCCases = []Case{
 		rpc := rpcTo(c, c.App)
 		c.Transaction(rpc(x.Add(1), rpc(y.Add(1)))).OK()
 		c.Transaction(Try(rpc(x.Add(10), rpc(y.Add(10), Fail(500))))).OK("other")
-		c.Transaction(rpc(x.Add(10), Local(rpc(y.Add(1), Op("active")))), Fail(500)).Fails("other", "failed on purpose").Yields("false")
+		c.Transaction(rpc(x.Add(10), Outside(rpc(y.Add(1), Op("active")))), Fail(500)).Fails("other", "failed on purpose").Yields("false")
 		x.Is(101)
 		y.Is(102)
 	}},
@@ -153,8 +153,8 @@ var javaRPCCases = []Case{
 	{Name: "Dubbo/calls whose receipts would be lost are refused, with advice that works", Only: withDubbo, Thorough: true, Run: func(c *C) {
 		rpc := rpcTo(c, c.App, c.Peer(c.Pools))
 		for _, parameter := range []string{"cluster=broadcast", "cluster=forking", "cluster=failback", "return=false"} {
-			c.Transaction(Try(withParameters(rpc(c.Never("the handler runs")), parameter))).Fails("rollback-only", "cannot take part", "Concordat.local")
-			c.Transaction(Local(withParameters(rpc(), parameter))).OK()
+			c.Transaction(Try(withParameters(rpc(c.Never("the handler runs")), parameter))).Fails("rollback-only", "cannot take part", "Concordat.outside")
+			c.Transaction(Outside(withParameters(rpc(), parameter))).OK()
 		}
 		c.Transaction(Try(rpc(c.Never("the handler runs")).With("how", "stream"))).Fails("rollback-only", "stream")
 	}},
@@ -208,8 +208,8 @@ var javaRPCCases = []Case{
 		c.UseStrict()
 		x := c.Row("strict")
 		stream := rpcTo(c, c.App)(x.Exec(1)).With("how", "stream")
-		c.Transaction(stream).Fails("other", "stream", "Concordat.local")
-		c.Transaction(Local(stream), Fail(500)).Fails("other", "failed on purpose")
+		c.Transaction(stream).Fails("other", "stream", "Concordat.outside")
+		c.Transaction(Outside(stream), Fail(500)).Fails("other", "failed on purpose")
 		x.Is(101)
 	}},
 	{Name: "gRPC/Java and Go call each other", Only: withGRPC, Thorough: true, Run: func(c *C) {

@@ -155,7 +155,7 @@ var onePhaseCases = []Case{
 		r := c.Script(InOnePhase(x.Exec(1), Query("strict", "SELECT take_lock("+lock+")"), id)).OK().Phases(1)
 		x.Is(101)
 		sessionLockIsFreed(c, lock)
-		c.Check(c.Script(Local(id)).OK().Last() != r.Last(), "the connection is back in its pool")
+		c.Check(c.Script(Outside(id)).OK().Last() != r.Last(), "the connection is back in its pool")
 		c.Eventually("the error is logged", func() bool {
 			for line := range strings.Lines(c.App.Tail(1 << 20)) {
 				if strings.Contains(line, r.ID) && strings.Contains(line, "one phase") {

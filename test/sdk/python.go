@@ -97,11 +97,11 @@ var pythonCases = []Case{
 	{Name: "Python/each use has the tenant that the application has chosen", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.Request(chooseSchema("tenant"), chosenSchema, chooseSchema("public"), chosenSchema).OK("tenant", "public")
 	}},
-	{Name: "Python/a tenant from before the run applies in it, in local work, in a retry and afterwards", On: []Engine{Postgres}, Run: func(c *C) {
-		run := Transaction(chosenSchema, Op("local_here", chosenSchema), firstRunLoses(c))
+	{Name: "Python/a tenant from before the run applies in it, in outside work, in a retry and afterwards", On: []Engine{Postgres}, Run: func(c *C) {
+		run := Transaction(chosenSchema, Op("outside_here", chosenSchema), firstRunLoses(c))
 		c.Script(chooseSchema("tenant"), run, chosenSchema).OK("tenant", "tenant", "tenant", "tenant", "tenant")
 
-		rolledBack := Transaction(chosenSchema, Op("local_here", chosenSchema), Fail(500))
+		rolledBack := Transaction(chosenSchema, Op("outside_here", chosenSchema), Fail(500))
 		c.Script(chooseSchema("tenant"), Try(rolledBack), chosenSchema).OK("tenant", "tenant", "other", "tenant")
 	}},
 	{Name: "Python/two pools for one database are named as the cause of a second call", BothRoles: true, Run: func(c *C) {
@@ -111,9 +111,9 @@ var pythonCases = []Case{
 	{Name: "Python/two aliases or engines for one participant are refused with advice that works", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		read := Query("hooked", x.Select())
-		advice, readAsAdvised := []string{"two engines", "concordat.local()"}, Local(read)
+		advice, readAsAdvised := []string{"two engines", "concordat.outside()"}, Outside(read)
 		if strings.HasPrefix(c.Variant, "django") {
-			advice, readAsAdvised = []string{"'a' and 'hooked'", `{"LOCAL": True}`}, Query("replica", x.Select())
+			advice, readAsAdvised = []string{"'a' and 'hooked'", `{"OUTSIDE": True}`}, Query("replica", x.Select())
 		}
 
 		for _, refused := range []Result{c.Request(x.Add(1), Try(read)), c.Holding(c.Call(x.Add(1)), c.Call(Try(read)))} {
@@ -137,12 +137,12 @@ var pythonCases = []Case{
 		c.Transaction(AfterCommit(enqueue)).OK()
 		c.Check(len(c.A.Column(c, "SELECT n FROM "+jobs)) == 1, "the advice does not work")
 	}},
-	{Name: "Python/a connection that takes no part is refused, unless it is local", BothRoles: true, Run: func(c *C) {
+	{Name: "Python/a connection that takes no part is refused, unless it is outside work", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		bypass := Op("unwrapped").With("sql", x.Update(1))
-		c.Request(Try(bypass)).Fails("rollback-only", "concordat.local()")
+		c.Request(Try(bypass)).Fails("rollback-only", "concordat.outside()")
 		x.Is(100)
-		c.Request(Local(bypass)).OK()
+		c.Request(Outside(bypass)).OK()
 		x.Is(101)
 	}},
 	{Name: "Python/a statement on the driver's own connection is part of the branch", BothRoles: true, Run: func(c *C) {
@@ -263,7 +263,7 @@ var pythonCases = []Case{
 	}},
 	{Name: "Django/a branch goes on when its thread's connections are closed", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
-		c.Request(x.Add(1), Op("local_here", Op("close_all"), x.Read()), x.Add(2), x.Read()).OK("100", "103")
+		c.Request(x.Add(1), Op("outside_here", Op("close_all"), x.Read()), x.Add(2), x.Read()).OK("100", "103")
 		x.Is(103)
 	}},
 	{Name: "Django/close_all leaves no connection for a forked process to inherit", On: []Engine{Postgres}, Run: func(c *C) {
@@ -283,11 +283,11 @@ var pythonCases = []Case{
 		c.Transaction(Begin("a", x.Add(1), Op("driver_rollback").With("db", "a"), x.Add(2))).Fails("rollback-only", "through the ORM")
 		x.Is(100)
 	}},
-	{Name: "Django/a durable block is refused, unless it is local", BothRoles: true, Run: func(c *C) {
+	{Name: "Django/a durable block is refused, unless it is outside work", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		durable := Begin("a", x.Add(1)).With("durable", true)
 		c.Request(Try(durable)).Fails("rollback-only", "durable")
-		c.Request(Begin("a", Op("local_here", durable))).OK()
+		c.Request(Begin("a", Op("outside_here", durable))).OK()
 		x.Is(101)
 	}},
 	{Name: "Django/on_commit keeps the tenant of its request", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {

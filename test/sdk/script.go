@@ -62,7 +62,7 @@ func Begin(db string, steps ...Step) Step {
 
 func Call(url string, steps ...Step) Step { return Op("call", steps...).With("url", url) }
 func Try(steps ...Step) Step              { return Op("try", steps...) }
-func Local(steps ...Step) Step            { return Op("local", steps...) }
+func Outside(steps ...Step) Step          { return Op("outside", steps...) }
 func Parallel(steps ...Step) Step         { return Op("parallel", steps...) }
 func AfterCommit(steps ...Step) Step      { return Op("after_commit", steps...) }
 func AfterRollback(steps ...Step) Step    { return Op("after_rollback", steps...) }

@@ -20,7 +20,7 @@ var settingCases = []Case{
 		// At SERIALIZABLE, this read would wait for the lock.
 		_, release := locked.Hold()
 		defer release()
-		c.Script(Local(Begin("strict", Query("strict", locked.Select())))).OK("100")
+		c.Script(Outside(Begin("strict", Query("strict", locked.Select())))).OK("100")
 	}},
 	{Name: "L6/a shorter lock timeout of the session applies", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		setSession(c, c.Dialect("SET lock_timeout = 2000", "SET innodb_lock_wait_timeout = 2"), c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT"))
@@ -33,7 +33,7 @@ var settingCases = []Case{
 		if c.Engine == MariaDB {
 			settings += ", @@in_transaction, @@idle_transaction_timeout"
 		}
-		state := Local(Query("strict", c.Dialect("SELECT pg_backend_pid() || string_agg(setting, ' ' ORDER BY name) FROM pg_settings "+
+		state := Outside(Query("strict", c.Dialect("SELECT pg_backend_pid() || string_agg(setting, ' ' ORDER BY name) FROM pg_settings "+
 			"WHERE name LIKE '%timeout' OR name LIKE '%isolation' OR name = 'synchronous_commit'", settings+")")))
 		x, before := c.Row("strict"), c.Script(state).OK().Last()
 		for _, steps := range [][]Step{{x.Exec(1), c.Replies(200, "none"), x.Exec(1)}, {x.Exec(1), Fail(500)}, {Query("strict", x.Select())}} {
@@ -68,7 +68,7 @@ var settingCases = []Case{
 		x.Is(115)
 
 		// A session that is read-only before the branch begins.
-		c.Script(Local(mode("READ ONLY"))).OK()
+		c.Script(Outside(mode("READ ONLY"))).OK()
 		c.Request(read).OK("115")
 		c.Request(x.Exec(1)).Fails(Any, "only")
 	}},
@@ -79,9 +79,9 @@ var settingCases = []Case{
 	}},
 	{Name: "L6/a session without autocommit commits and rolls back", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("strict")
-		before := c.Script(Local(Query("a", "SELECT CAST(@@autocommit AS CHAR)"))).OK(Any).Last()
+		before := c.Script(Outside(Query("a", "SELECT CAST(@@autocommit AS CHAR)"))).OK(Any).Last()
 		setSession(c, "SET autocommit = 0", "SET autocommit = "+before)
-		state := Local(Query("strict", "SELECT CAST(@@autocommit AS CHAR)"))
+		state := Outside(Query("strict", "SELECT CAST(@@autocommit AS CHAR)"))
 		want := c.Script(state).OK(Any).Last()
 		c.Request(x.Exec(1)).OK()
 		x.Is(101)
@@ -265,7 +265,7 @@ var tenantCases = []Case{
 		// No source is read, so neither a function that nobody calls nor a comment matters.
 		c.A.Define(c, "CREATE FUNCTION "+Unique("report")+"() RETURNS void LANGUAGE plpgsql AS $$ BEGIN -- Set local variables.\nSET LOCAL "+name+" = 1; END $$")
 		c.Request(change, value, x.Exec(1), value).OK("alice", Any, "alice")
-		c.Script(Local(value)).OK("alice")
+		c.Script(Outside(value)).OK("alice")
 		x.Is(101)
 	}},
 	{Name: "L6/overlapping transactions keep their own hidden settings", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {

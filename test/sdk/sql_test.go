@@ -51,7 +51,7 @@ var sqlCases = []Case{
 	{Name: "SQL/sql_select_limit hides no write, and makes no read a write", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		setSession(c, "SET sql_select_limit = 1", "SET sql_select_limit = DEFAULT")
 		for _, limit := range []string{"1", "0"} {
-			c.Script(Local(Exec("strict", "SET sql_select_limit = "+limit))).OK()
+			c.Script(Outside(Exec("strict", "SET sql_select_limit = "+limit))).OK()
 			x := c.Row("strict")
 			read, write := Query("strict", x.Select()+" LIMIT 1"), Query("strict", fmt.Sprintf("SELECT credit(%d, 1) LIMIT 1", x.ID))
 

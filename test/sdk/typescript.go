@@ -68,7 +68,7 @@ var typeScriptCases = []Case{
 		x := c.Row("a")
 		update := Step{"op": "unwrapped", "db": "a", "sql": x.Update(1)}
 		c.Request(Try(update)).Fails("rollback-only", "not wrapped")
-		c.Request(Local(update)).OK()
+		c.Request(Outside(update)).OK()
 		x.Is(101)
 	}},
 	{Name: "TypeScript/a job queue with a pool of its own cannot add a job through a function", Layer: ProtocolRule, On: []Engine{Postgres}, Run: func(c *C) {

@@ -8,7 +8,7 @@
 //	conn, err := grpc.NewClient(target, append(concordatgrpc.DialOptions(), credentials)...)
 //
 // A handler that returns no error is prepared, and any other is rolled back. Streams cannot take part: open them with a
-// context of concordat.Local.
+// context of concordat.Outside.
 package concordatgrpc
 
 import (
@@ -36,7 +36,7 @@ const (
 	holdsService, endMethod = "concordat.Holds", "End"
 )
 
-var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context of concordat.Local if its work may commit alone")
+var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context of concordat.Outside if its work may commit alone")
 
 // ServerOptions returns the interceptors of a service. Interceptors of later options run inside the transaction.
 //
@@ -70,7 +70,7 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 // DialOptions returns the interceptors that pass the run of a call's context on, and collect the receipts.
 //
 // A call that fails leaves nothing, and the run may continue. A call that succeeds without receipts returns
-// concordat.ErrMissingReceipt, so call servers that take no part with a context of concordat.Local.
+// concordat.ErrMissingReceipt, so call servers that take no part with a context of concordat.Outside.
 func DialOptions() []grpc.DialOption {
 	concordat.RegisterClient()
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(call), grpc.WithChainStreamInterceptor(openStream)}
@@ -263,7 +263,7 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 		return nil, errStream
 	}
 
-	// This fails for a run that has ended, and removes a header that a proxy has copied into local work.
+	// This fails for a run that has ended, and removes a header that a proxy has copied into outside work.
 	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
 		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
 		return concordat.Reply{}

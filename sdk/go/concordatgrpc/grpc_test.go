@@ -134,7 +134,7 @@ func TestOutsideARun(t *testing.T) {
 	service := start(t, joining(t, concordat.Route{Incoming: concordat.Require}), nil)
 	copied := metadata.AppendToOutgoingContext(run(t).Context(), transactionKey, "a:12345678")
 	for want, ctx := range map[string]context.Context{
-		"no transaction":   concordat.Local(copied),
+		"no transaction":   concordat.Outside(copied),
 		"PermissionDenied": metadata.AppendToOutgoingContext(context.Background(), transactionKey, "a"),
 	} {
 		if _, err := service.Check(ctx, nil); !strings.Contains(fmt.Sprint(err), want) {
@@ -152,7 +152,7 @@ func TestStreamsTakeNoPart(t *testing.T) {
 	}{
 		{ctx, codes.FailedPrecondition},
 		{metadata.AppendToOutgoingContext(context.Background(), transactionKey, "a:12345678"), codes.FailedPrecondition},
-		{concordat.Local(ctx), codes.OK},
+		{concordat.Outside(ctx), codes.OK},
 	} {
 		stream, err := service.Watch(c.ctx, nil)
 		if err == nil {

@@ -98,7 +98,7 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 	switch {
 	case err != nil:
 		return nil, err
-	case r == nil && request.IsLocal(ctx):
+	case r == nil && request.IsOutside(ctx):
 		return p.beginOutside(ctx, options)
 	case r == nil:
 		return p.db.guard(p.beginOutside(ctx, options))
@@ -125,7 +125,7 @@ type Conn interface {
 }
 
 // Acquire is like [pgxpool.Pool.Acquire]. The connection belongs to the run of ctx, whatever context its statements
-// have. One that was acquired outside a run refuses the statements of a run, unless ctx was local.
+// have. One that was acquired outside a run refuses the statements of a run, unless ctx came from concordat.Outside.
 func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	r, err := p.db.route(ctx)
 	if err != nil {
@@ -140,7 +140,7 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	if request.IsLocal(ctx) {
+	if request.IsOutside(ctx) {
 		return conn, nil
 	}
 	return acquired{&Pool{db: db{pool: p.db.pool, held: true, outside: conn}, beginOutside: conn.BeginTx}, conn.Release}, nil
@@ -188,7 +188,7 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 	case d.request != nil:
 		return d.request, nil
 	case d.held:
-		return nil, request.Outside(ctx)
+		return nil, request.RefuseRun(ctx)
 	}
 	return request.ForPool(ctx, d.pool)
 }
@@ -274,7 +274,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	switch {
 	case err != nil:
 		return failedBatch(batch, err)
-	case r == nil && request.IsLocal(ctx):
+	case r == nil && request.IsOutside(ctx):
 		return d.outside.SendBatch(ctx, batch)
 	case r == nil:
 		return guardedBatch{d.outside.SendBatch(ctx, batch), d}

@@ -106,7 +106,7 @@ class _WatchedBody:
 
 
 async def _send_options(request: ClientRequest, transmission: Transmission) -> ClientResponse:
-    with concordat.local():  # this is no call of the application
+    with concordat.outside():  # this is no call of the application
         return await request.session.options(
             request.url,
             headers=transmission.headers,

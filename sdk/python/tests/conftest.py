@@ -8,7 +8,7 @@ def pytest_configure() -> None:
     sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     settings.configure(
         ALLOWED_HOSTS=["*"],
-        DATABASES={"default": sqlite, "apart": {**sqlite, "CONCORDAT": {"LOCAL": True}}},
+        DATABASES={"default": sqlite, "apart": {**sqlite, "CONCORDAT": {"OUTSIDE": True}}},
         INSTALLED_APPS=["concordat.django"],
         CONCORDAT_SERVICE={"incoming": "accept"},
         MIDDLEWARE=["concordat.django.Middleware", "test_django.Forgiving"],

@@ -62,7 +62,7 @@ def test_an_exception_cannot_be_turned_into_a_success(url: str) -> None:
 
 def test_the_advice_for_the_default_database_reaches_the_caller_and_works() -> None:
     client = started(Client(raise_request_exception=False, headers=signed()))
-    assert b'{"LOCAL": True}' in client.get("/query/default").content
+    assert b'{"OUTSIDE": True}' in client.get("/query/default").content
     assert client.get("/query/apart").status_code == 200
 
 

@@ -225,13 +225,13 @@ def test_the_http_adapters_use_only_the_public_interface(module: str) -> None:
     assert names <= {*concordat.__all__, *concordat.adapters.__all__}
 
 
-def test_local_work_does_not_send_a_copied_header() -> None:
+def test_outside_work_does_not_send_a_copied_header() -> None:
     transport = Mock()
     transport.send.side_effect = transport.handle_request.side_effect = EOFError
     session = concordat.requests.wrap(requests.Session())
     session.mount("http://", transport)
 
     for client in session, concordat.httpx.wrap(httpx.Client(transport=transport)):
-        with concordat.local(), pytest.raises(EOFError):
+        with concordat.outside(), pytest.raises(EOFError):
             client.post("http://other", headers=signed())
         assert "Concordat-Transaction" not in transport.method_calls[-1].args[0].headers

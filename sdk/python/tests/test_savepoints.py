@@ -154,8 +154,8 @@ def test_a_commit_after_the_request_fails_if_it_would_lose_writes() -> None:
             writer.commit()
 
 
-def test_a_session_of_the_run_is_refused_for_local_work() -> None:
+def test_a_session_of_the_run_is_refused_for_outside_work() -> None:
     with sessions(1) as (request, _, (session,)):
-        with concordat.local(), pytest.raises(concordat.Error, match="open another"):
+        with concordat.outside(), pytest.raises(concordat.Error, match="open another"):
             session.execute("INSERT INTO t VALUES (1)")
         drive(request.vote(succeeded=False))

@@ -155,7 +155,7 @@ concordat.transaction(int)()
 
 
 def test_django_serves_only_with_a_key_and_databases_that_can_take_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ImproperlyConfigured, match=r"'default' is not PostgreSQL.*\"LOCAL\": True"):
+    with pytest.raises(ImproperlyConfigured, match=r"'default' is not PostgreSQL.*\"OUTSIDE\": True"):
         WSGIHandler()
 
     monkeypatch.delenv("CONCORDAT_SIGNING_KEYS")

@@ -12,10 +12,10 @@ export {
   afterRollback,
   currentId,
   independent,
-  isActive,
+  inTransaction,
   setRollbackOnly,
   waitForCallbacks,
 } from "./request/context.js";
 export type { RouteOptions, ServiceOptions } from "./request/options.js";
-export { local } from "./support/storage.js";
+export { outside } from "./support/storage.js";
 export { ConcordatError, type ErrorKind } from "./wire/errors.js";

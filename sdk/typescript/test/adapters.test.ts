@@ -251,7 +251,7 @@ test("a handler can read its request's body inside its own transaction", async (
   const call = await serve(t, async (req, res) => {
     const { value } = await new concordat.Client().transaction(() => {
       body.end();
-      return new Promise((resolve) => req.resume().on("end", () => resolve(concordat.isActive())));
+      return new Promise((resolve) => req.resume().on("end", () => resolve(concordat.inTransaction())));
     });
     res.json(value);
   });

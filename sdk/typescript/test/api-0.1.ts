@@ -153,8 +153,8 @@ export type Outputs = [
 ];
 
 interface Shared {
-  isActive: () => boolean;
-  local: <T>(work: () => T | PromiseLike<T>) => Promise<T>;
+  inTransaction: () => boolean;
+  outside: <T>(work: () => T | PromiseLike<T>) => Promise<T>;
   waitForCallbacks: () => Promise<void>;
 }
 
@@ -188,7 +188,7 @@ adapter satisfies Shared & {
     intercept: (head: adapter.RequestHead) => Promise<adapter.Reply> | undefined;
   };
   TRANSACTION_HEADER: "concordat-transaction";
-  isLocal: () => boolean;
+  isOutside: () => boolean;
   registerClient: () => void;
   setRollbackOnly: () => void;
   joinPool: (pool: adapter.CustomPool<Date>, options?: concordat.PoolOptions) => adapter.JoinedPool<Date>;

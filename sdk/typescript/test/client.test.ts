@@ -78,7 +78,7 @@ test("a callback keeps the application's own context", async (t) => {
   const tenant = new AsyncLocalStorage<string>();
   const seen: unknown[] = [];
 
-  const callback = () => seen.push(tenant.getStore(), concordat.isActive());
+  const callback = () => seen.push(tenant.getStore(), concordat.inTransaction());
   await new concordat.Client().transaction(() => tenant.run("ann", () => concordat.afterCommit(callback)));
   assert.deepEqual(seen, ["ann", false]);
 });

@@ -155,7 +155,7 @@ test("a connection that a handler has kept reaches neither the idle hold nor its
     serviceOf(async (_req, res) => {
       const client = await pool.connect();
       await client.query("UPDATE t");
-      await concordat.local(misuse);
+      await concordat.outside(misuse);
       kept = client;
       res.end();
     }),
@@ -164,7 +164,7 @@ test("a connection that a handler has kept reaches neither the idle hold nor its
   const { client } = await coordinator(t);
   await client.transaction(async () => {
     await post(url);
-    await concordat.local(misuse);
+    await concordat.outside(misuse);
     assert.equal((await post(url)).status, 200);
   }, HOLD);
   assert.doesNotMatch(log.join(), /leak|ROLLBACK/);

@@ -228,7 +228,7 @@ test("a pool that is not wrapped serves one who waits in its own context", async
         concordat.afterCommit(() => (deferred = false));
         res.status(404).json(deferred);
       });
-      void concordat.local(() => held.release());
+      void concordat.outside(() => held.release());
     });
     assert.deepEqual(await call(), [404, "none", "true"]);
   }
@@ -349,13 +349,13 @@ test("a listener that prepares each checkout is not skipped silently", async (t)
   assert.match(String(await call()), /^500,failed rollback-only,a listener/);
 });
 
-test("local work cannot use a connection of the run", async (t) => {
+test("outside work cannot use a connection of the run", async (t) => {
   const { pool } = database();
   const call = await serve(t, async (_req, res) => {
     const client = await pool.connect();
-    await concordat.local(() => client.query("INSERT audit", () => res.end()));
+    await concordat.outside(() => client.query("INSERT audit", () => res.end()));
   });
-  assert.match(String(await call()), /^500,failed rollback-only,.*use the pool inside local/);
+  assert.match(String(await call()), /^500,failed rollback-only,.*use the pool in outside/);
 });
 
 test("parameters may be reused as soon as the statement is given", async (t) => {

@@ -50,7 +50,7 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	}()
 
 	if t.ChosenID && t.ID != r.ID {
-		return &wire.Error{ID: r.ID, Message: "a nested transaction joins the run, so it cannot choose the id " + t.ID + "; remove WithID, or use a context of concordat.Local if this function may commit alone"}
+		return &wire.Error{ID: r.ID, Message: "a nested transaction joins the run, so it cannot choose the id " + t.ID + "; remove WithID, or use a context of concordat.Outside if this function may commit alone"}
 	}
 	if t.Hold && !r.AskedToHold() && t.test == nil {
 		return r.Failures.Fail(wire.RollbackOnly("a nested transaction has the option hold, but joins a transaction without it; set WithHold on the outermost one", nil))

@@ -75,7 +75,7 @@ func (t *Turns) refusal(tooLate bool) error {
 	}
 
 	err := fmt.Errorf("%w: the request of transaction %s has ended; finish its work before the response starts, or "+
-		"use concordat.Local(context.WithoutCancel(ctx)) for background work that may commit alone", wire.ErrNoTransaction, t.id)
+		"use concordat.Outside(context.WithoutCancel(ctx)) for background work that may commit alone", wire.ErrNoTransaction, t.id)
 	if cause != nil {
 		return fmt.Errorf("%w: %w", err, cause)
 	}

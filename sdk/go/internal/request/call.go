@@ -61,7 +61,7 @@ func (c Call) Do(ctx context.Context) error {
 	}
 
 	var try wire.Try
-	if IsLocal(ctx) {
+	if IsOutside(ctx) {
 		try.Header = wire.WithoutRun(c.Header)
 	}
 	c.Send(ctx, try)
@@ -117,7 +117,7 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 		return wire.RollbackOnly("a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
 	case c.CrossOrigin: // the signed header is a credential: every service of the installation would accept it from that host
 		return wire.RollbackOnly("a redirect leads to another origin, which must not get the transaction's signed header; "+
-			"call that URL directly, with concordat.Local if its work may commit alone", nil)
+			"call that URL directly, with concordat.Outside if its work may commit alone", nil)
 	case cs.sender.Holding && c.EndHold == nil:
 		return wire.RollbackOnly("the adapter of this client cannot hold, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
 	}
@@ -237,7 +237,7 @@ func (cs *Calls) secondCallAdvice(participant string, response wire.Response) st
 
 func missingReceipt() *wire.Failure {
 	return &wire.Failure{Kind: wire.ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
-		"put the middleware around the service's router, let a cache in front of it pass requests with the header Concordat-Transaction, or make the call with concordat.Local if its work may commit alone"}
+		"put the middleware around the service's router, let a cache in front of it pass requests with the header Concordat-Transaction, or make the call with concordat.Outside if its work may commit alone"}
 }
 
 // addResult records the result of a call, and returns the failure that this causes, or nil.

@@ -9,11 +9,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// key has one of three values in a context: a *Request, local{} or an *ordinary. Each hides those further out.
+// key has one of three values in a context: a *Request, outside{} or an *ordinary. Each hides those further out.
 type key struct{}
 
-// local marks work that the application keeps out of any run.
-type local struct{}
+// outside marks work that the application keeps out of any run.
+type outside struct{}
 
 // ordinary marks an incoming request without a transaction.
 type ordinary struct {
@@ -26,11 +26,11 @@ func From(ctx context.Context) *Request {
 	return r
 }
 
-// Local returns a context whose work takes no part in any run.
-func Local(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, local{}) }
+// Outside returns a context whose work takes no part in any run.
+func Outside(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, outside{}) }
 
-// IsLocal reports whether ctx comes from Local.
-func IsLocal(ctx context.Context) bool { return ctx.Value(key{}) == local{} }
+// IsOutside reports whether ctx comes from Outside.
+func IsOutside(ctx context.Context) bool { return ctx.Value(key{}) == outside{} }
 
 // Ordinary returns the context for an incoming request without a transaction.
 func Ordinary(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, &ordinary{}) }
@@ -43,7 +43,7 @@ func InTransaction(ctx context.Context) bool {
 
 // ForPool returns the request of ctx for a statement on p. It returns nil for work outside a run, and an error if the pool refuses that.
 func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
-	if r := From(ctx); r != nil || IsLocal(ctx) {
+	if r := From(ctx); r != nil || IsOutside(ctx) {
 		return r, nil
 	}
 
@@ -59,15 +59,15 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 		return nil, err
 	case inRequest: // the transaction's function has probably captured the wrong context
 		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; "+
-			"pass the context that the transaction's function receives, or mark the work with concordat.Local if it may commit alone", wire.ErrNoTransaction)
+			"pass the context that the transaction's function receives, or mark the work with concordat.Outside if it may commit alone", wire.ErrNoTransaction)
 	}
 	return nil, fmt.Errorf("%w: the pool is strict, and this context is neither that of a request behind the middleware nor that of a transaction; "+
-		"pass that context (with gin: c.Request.Context()), or mark background work with concordat.Local if it may commit alone. "+
+		"pass that context (with gin: c.Request.Context()), or mark background work with concordat.Outside if it may commit alone. "+
 		"To find all such places in existing code, wrap the pool with the option concordat.Lenient(), which logs them and lets them commit alone", wire.ErrNoTransaction)
 }
 
-// Outside checks a statement of a database transaction that was begun outside a run: it must not belong to one.
-func Outside(ctx context.Context) error {
+// RefuseRun checks a statement of a database transaction that was begun outside a run: it must not belong to one.
+func RefuseRun(ctx context.Context) error {
 	if r := From(ctx); r != nil {
 		return r.Failures.Fail(wire.RollbackOnly("a database transaction or connection was opened without the request's context, and would commit alone; pass the context to BeginTx or Acquire", nil))
 	}

@@ -36,7 +36,7 @@ func (r *Request) ClaimGoroutine() (release func()) {
 // It is for calls and for pools that are not strict, which accept a context without any mark.
 // Finding the goroutine takes a stack trace, so that is left to unmarked contexts while the process is in a transaction.
 func CheckLostContext(ctx context.Context) error {
-	if claimCount.Load() == 0 || IsLocal(ctx) {
+	if claimCount.Load() == 0 || IsOutside(ctx) {
 		return nil
 	}
 	if handler, ok := ctx.Value(key{}).(*ordinary); ok && handler.runs.Load() == 0 {
@@ -45,7 +45,7 @@ func CheckLostContext(ctx context.Context) error {
 
 	if r, claimed := claims.Load(localtx.GoroutineID()); claimed && r.(*Request).Active() {
 		return fmt.Errorf("%w: this statement or call lacks the context of transaction %s, and would commit outside it; pass the context that the handler or "+
-			"the transaction's function receives (with gin: c.Request.Context()), or mark the work with concordat.Local if it may commit alone. "+
+			"the transaction's function receives (with gin: c.Request.Context()), or mark the work with concordat.Outside if it may commit alone. "+
 			"Give code that takes no context, such as a session store, the pool or client that is not wrapped; its writes then commit alone", wire.ErrNoTransaction, r.(*Request).ID)
 	}
 	return nil

@@ -26,7 +26,7 @@ func logUnmarkedContext() {
 	place := describePlace(s[:depth])
 	if _, logged := loggedPlaces.LoadOrStore(place, true); !logged {
 		log.Printf("concordat: a statement has reached a lenient pool without the context of its request or transaction, so it commits by itself. "+
-			"If it can run for a transaction, pass that context; if it may commit alone, mark it with concordat.Local. This is logged once for each place:%s", place)
+			"If it can run for a transaction, pass that context; if it may commit alone, mark it with concordat.Outside. This is logged once for each place:%s", place)
 	}
 }
 

@@ -72,7 +72,7 @@ func (e *routeEntry) whyNot(method, path string) error {
 	if e == ambiguousPath {
 		return fmt.Errorf(`routers disagree about the path %s, so its route is unknown; send it without "%%2F", "/./" and "/../"`, path)
 	}
-	return fmt.Errorf("%s %s takes no part in transactions; name it in ServiceConfig.Routes with Incoming: concordat.Accept, or call it as local work if it may commit alone", method, path)
+	return fmt.Errorf("%s %s takes no part in transactions; name it in ServiceConfig.Routes with Incoming: concordat.Accept, or call it as outside work if it may commit alone", method, path)
 }
 
 // neverMatches finds the patterns that a ServeMux accepts, but that would silently apply to no request: those with a

@@ -48,7 +48,7 @@ func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kep
 	switch signed := response.Value != ""; {
 	case !signed:
 		advice = "A gateway, a router or a service without the library has answered. " +
-			"Return the call's error; after a redirect, call the final URL; or make the call with concordat.Local if its work may commit alone"
+			"Return the call's error; after a redirect, call the final URL; or make the call with concordat.Outside if its work may commit alone"
 	case !cs.sender.Header.Hold:
 		advice = "Return the call's error, or set the option hold on the caller's transaction (in Go: concordat.WithHold), " +
 			"with which a service keeps the reads of a failed call"

@@ -15,7 +15,7 @@ from ._internal.request.context import (
     current_id,
     in_transaction,
     independent,
-    local,
+    outside,
     set_rollback_only,
 )
 from ._internal.request.request import guard_installers as _guard_installers
@@ -55,7 +55,7 @@ __all__ = [
     "default_client",
     "in_transaction",
     "independent",
-    "local",
+    "outside",
     "set_rollback_only",
     "transaction",
 ]

@@ -4,7 +4,7 @@ import { urlToHttpOptions } from "node:url";
 import type { AxiosError, AxiosInstance, AxiosRequestConfig, AxiosResponse, InternalAxiosRequestConfig } from "axios";
 import {
   type CallResponse,
-  isLocal,
+  isOutside,
   makeCall,
   type OutgoingCall,
   registerClient,
@@ -31,7 +31,7 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
   for (const key of Object.keys(bare.defaults)) Reflect.deleteProperty(bare.defaults, key);
 
   const intercept = (config: InternalAxiosRequestConfig) => {
-    if (isLocal()) {
+    if (isOutside()) {
       config.headers.delete(TRANSACTION_HEADER); // a handler may have copied it from its own request
       return config;
     }

@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { hasSubscribers } from "node:diagnostics_channel";
 import {
   type CallResponse,
-  isLocal,
+  isOutside,
   makeCall,
   type OutgoingCall,
   registerClient,
@@ -20,14 +20,14 @@ const REQUEST = Symbol("request");
  * receipts. It then reads the body of the request into memory.
  *
  * A call without a response, or with a status of 400 or more, leaves nothing, and the run may continue. Any other
- * response must have receipts, or the call fails with `missing-receipt`. So call servers that take no part in `local`.
+ * response must have receipts, or the call fails with `missing-receipt`. Call servers that take no part in `outside`.
  * If the service has written, and the body of its response breaks off while you read it, the run is `rollback-only`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
   registerClient();
 
   const inRun = makeCall(() => callOf(new Request(input, init), init));
-  return inRun ?? send(input, isLocal() ? withoutTransaction(input, init) : init);
+  return inRun ?? send(input, isOutside() ? withoutTransaction(input, init) : init);
 }
 
 const originalFetch = globalThis.fetch;

@@ -6,7 +6,7 @@ import type { IncomingMessage, ServerResponse } from "node:http";
 import { finished } from "node:stream/promises";
 import {
   type IncomingRequest,
-  isActive,
+  inTransaction,
   type Reply,
   type RequestHead,
   type Service,
@@ -29,7 +29,7 @@ export function incomingOf(req: IncomingMessage): IncomingRequest | undefined {
 }
 
 /**
- * Runs a handler in the transaction of its caller, or as local work if there is none. It answers status 403, without
+ * Runs a handler in the transaction of its caller, or as outside work if there is none. It answers status 403, without
  * running the handler, if it cannot verify the header or the route takes no part. If the handler throws or rejects, so
  * does this function.
  *
@@ -132,10 +132,10 @@ function hideHeader(req: IncomingMessage): void {
 
 /** A body parser continues from the events of req, which would have the context of the socket. */
 function bindEvents(incoming: IncomingRequest, req: IncomingMessage): void {
-  // A handler may begin its own transaction and listen inside it. Those listeners must not count as local work.
+  // A handler may begin its own transaction and listen inside it. Those listeners must not count as outside work.
   const transactions = new Map<unknown, IncomingRequest["run"]>();
   req.on("newListener", (event) => {
-    if (!incoming.joined && isActive()) transactions.set(event, AsyncLocalStorage.snapshot());
+    if (!incoming.joined && inTransaction()) transactions.set(event, AsyncLocalStorage.snapshot());
   });
 
   const emit = req.emit.bind(req) as (...args: unknown[]) => boolean;

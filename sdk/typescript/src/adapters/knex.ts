@@ -1,7 +1,7 @@
 import type { Knex } from "knex";
 import { OrdinaryTransaction, trackCallbacks } from "../request/callback.js";
 import { current } from "../request/context.js";
-import { outside } from "../support/storage.js";
+import { withoutContext } from "../support/storage.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";
@@ -55,9 +55,9 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
     options,
   );
 
-  client.acquireConnection = () => joined.acquire() ?? outside(acquire);
+  client.acquireConnection = () => joined.acquire() ?? withoutContext(acquire);
   client.releaseConnection = async (connection: Connection) => {
-    if (!joined.release(connection)) await outside(() => release(connection));
+    if (!joined.release(connection)) await withoutContext(() => release(connection));
   };
   followTransactions(client);
   drainBefore(client, "destroy", joined.drain);

@@ -50,7 +50,7 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
   };
 
   const createLoader = (): DataLoader => Reflect.construct(original.constructor, [original.options]);
-  const localLoader = createLoader();
+  const outsideLoader = createLoader();
   const loaders = new WeakMap<Request, DataLoader>();
 
   handler.dataloader = {
@@ -58,7 +58,7 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
     request(operation) {
       const store = context();
       if (!store) return original.request(operation);
-      if (store === "local") return localLoader.request(operation);
+      if (store === "outside") return outsideLoader.request(operation);
 
       const loader = loaders.get(store) ?? createLoader();
       loaders.set(store, loader);

@@ -11,7 +11,7 @@ import { markWrapped } from "./wrapped.js";
 
 /**
  * Makes a DataSource of the type `postgres`, `mysql` or `mariadb` take part in transactions, and returns it. It may be
- * initialized before or afterwards. If it is strict, initialize it in `local`.
+ * initialized before or afterwards. If it is strict, initialize it in `outside`.
  *
  * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. If the run rolls back instead, the
  * subscriber gets `afterTransactionRollback`. Both events have the query runner that has committed, which then has

@@ -93,7 +93,7 @@ export class Client {
     try {
       if ((options.id ?? id) !== id) {
         throw new TypeError(
-          "a nested transaction joins the run, so it cannot choose the id; remove it, or use local() if this function may commit alone",
+          "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this function may commit alone",
         );
       }
       if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
@@ -124,7 +124,7 @@ export class Client {
    */
   async submit(branches: Payload[], options: SubmitOptions = {}): Promise<Result> {
     if (current())
-      throw new Error("Submit inside a run would commit alone; use addBranch(), or local() if it may commit alone");
+      throw new Error("Submit inside a run would commit alone; use addBranch(), or outside() if it may commit alone");
     if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 
     const addAll = () => branches.forEach(addBranch);

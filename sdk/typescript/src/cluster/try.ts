@@ -5,7 +5,7 @@ import * as https from "node:https";
 import * as net from "node:net";
 import { json, text } from "node:stream/consumers";
 import * as tls from "node:tls";
-import { outside } from "../support/storage.js";
+import { withoutContext } from "../support/storage.js";
 import { race, within } from "../support/time.js";
 import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
@@ -142,7 +142,7 @@ export class Transport {
     try {
       return await within(timeout, signal, (signal) =>
         race(
-          outside(() => exchange(signal)),
+          withoutContext(() => exchange(signal)),
           signal,
         ),
       );

@@ -1,7 +1,7 @@
 // One HTTP request of a run: signing it, sending it until a replica takes it, and checking the response.
 
 import { setTimeout as delay } from "node:timers/promises";
-import { outside } from "../support/storage.js";
+import { withoutContext } from "../support/storage.js";
 import { race, within } from "../support/time.js";
 import { isConflictKind } from "../wire/failures.js";
 import { isParticipant, MAX_RECEIPTS, qualifierOf } from "../wire/names.js";
@@ -146,7 +146,7 @@ export class Exchange<T> {
     };
 
     sender.madeCall = true;
-    const sent = outside(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
+    const sent = withoutContext(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
     const response = await race(sent, target.signal).catch((error: unknown) => {
       const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
       sender.failures.unavailable ||= !wasCancelled && !isConnectError(error);

@@ -5,7 +5,7 @@ import { close } from "../branch/settle.js";
 import type { LocalBranch } from "../localtx/branch.js";
 import type { Turns } from "../localtx/turns.js";
 import { Mutex } from "../support/mutex.js";
-import { outside } from "../support/storage.js";
+import { withoutContext } from "../support/storage.js";
 import { within } from "../support/time.js";
 import { randomName } from "../wire/names.js";
 import { HeldBranch } from "./held-branch.js";
@@ -220,7 +220,9 @@ export class Hold<Callback> {
   }
 
   async #rollBack({ needsReads = false } = {}): Promise<void> {
-    const closed = [...this.branches.values()].map(({ branch }) => outside(() => branch.limit(0, () => close(branch))));
+    const closed = [...this.branches.values()].map(({ branch }) =>
+      withoutContext(() => branch.limit(0, () => close(branch))),
+    );
     const steps = this.#steps.splice(0);
     const dropped = steps.map((step) => step.remoteHolds.drop({ needsReads }));
     this.branches.clear();

@@ -1,6 +1,6 @@
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import { Mutex } from "../support/mutex.js";
-import { outside } from "../support/storage.js";
+import { withoutContext } from "../support/storage.js";
 import { race } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
@@ -56,13 +56,13 @@ export class Turns {
   /** Returns the error for work that comes after the end of the request. */
   tooLate(): ConcordatError {
     this.wasUsedTooLate = true;
-    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns. Work for after the commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use local()`;
+    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns. Work for after the commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use outside()`;
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 
   /** Calls work when all earlier work on the request's connections has ended. */
   inTurn<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turn.run(() => outside(work));
+    return this.#turn.run(() => withoutContext(work));
   }
 
   /** Makes the end of the request wait for a database operation. */

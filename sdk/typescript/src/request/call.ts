@@ -190,7 +190,7 @@ class Call<T> {
         "missing-receipt",
         "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
           "add the middleware to the service, let a cache in front of it pass requests with the header Concordat-Transaction, " +
-          `or make the call in local() if its work may commit alone (${exchange.describe(response)})`,
+          `or make the call in outside() if its work may commit alone (${exchange.describe(response)})`,
       );
     }
 

@@ -1,23 +1,23 @@
 import { AsyncResource } from "node:async_hooks";
 import type { Payload } from "../cluster/submit.js";
 import type { Session } from "../localtx/session.js";
-import { isLocal, storage } from "../support/storage.js";
+import { isOutside, storage } from "../support/storage.js";
 import { ConcordatError } from "../wire/errors.js";
 import { type Ending, OrdinaryTransaction, pendingCallbacks } from "./callback.js";
 import type { Request } from "./request.js";
 import { REFUSALS } from "./serializable.js";
 
-export type Context = Request | "local" | undefined;
+export type Context = Request | "outside" | undefined;
 
 export const context = (): Context => storage.getStore() as Context;
 
 export function current(): Request | undefined {
   const store = context();
-  return store === "local" ? undefined : store;
+  return store === "outside" ? undefined : store;
 }
 
 /** Reports whether the running code is in a transaction that has not ended. */
-export function isActive(): boolean {
+export function inTransaction(): boolean {
   return current()?.ended === false;
 }
 
@@ -33,14 +33,14 @@ export function currentId(): string | undefined {
  * Makes the whole run fail with `rollback-only`, whatever the handler answers or the function returns. Later statements
  * and calls are refused. Use it where a failure is neither an exception nor a status, as in GraphQL.
  *
- * @throws {ConcordatError} `no-transaction` unless `isActive()`, because nothing would be rolled back
+ * @throws {ConcordatError} `no-transaction` unless `inTransaction()`, because nothing would be rolled back
  */
 export function setRollbackOnly(): void {
   const request = current();
   if (!request || request.ended) {
     throw new ConcordatError(
       "no-transaction",
-      "there is no transaction to roll back; ask isActive() before you call setRollbackOnly()",
+      "there is no transaction to roll back; ask inTransaction() before you call setRollbackOnly()",
     );
   }
 
@@ -144,9 +144,9 @@ export function checkSender(request: Request, session: Session): void {
     throw sender.failures.fail("rollback-only", message);
   }
 
-  if (isLocal() && !session.scope && !request.ended) {
+  if (isOutside() && !session.scope && !request.ended) {
     const message =
-      "local work used a connection of the transaction, so it cannot commit alone; use the pool inside local()";
+      "outside work used a connection of the transaction, so it cannot commit alone; use the pool in outside()";
     throw request.failures.fail("rollback-only", message);
   }
 }

@@ -5,7 +5,7 @@ import type { Payload } from "../cluster/submit.js";
 import type { CallResponse } from "../hold/call.js";
 import type { Scope } from "../localtx/transaction.js";
 import type { Turns } from "../localtx/turns.js";
-import { local, outside } from "../support/storage.js";
+import { outside, withoutContext } from "../support/storage.js";
 import { type Ending, runCallbacks, type ScopedCallback, trackCallbacks, withoutUndone } from "./callback.js";
 
 /** A call that has written, or a payload. */
@@ -55,9 +55,9 @@ export class Effects {
     }
   }
 
-  /** The callback will run as local work, with the application's own context of this moment, such as its tenant. */
+  /** The callback will run as outside work, with the application's own context of this moment, such as its tenant. */
   addCallback(callback: () => unknown, after: Ending, scopes = this.turns.openScopes): void {
-    const run = AsyncResource.bind(() => local(callback));
+    const run = AsyncResource.bind(() => outside(callback));
     this.callbacks.push({ run, after, scopes, inside: this.turns.ownership.known });
   }
 
@@ -75,6 +75,6 @@ export class Effects {
       else
         process.emitWarning(`${owner}: the outcome is still unknown, so its callbacks are dropped`, "ConcordatWarning");
     };
-    trackCallbacks(outside(watch));
+    trackCallbacks(withoutContext(watch));
   }
 }

@@ -29,7 +29,7 @@ export interface IncomingRequest {
   readonly signal?: AbortSignal;
   /** Set it before `finish` to the framework's object for the request's route, so that a warning is logged once for each. */
   matched?: object;
-  /** Calls work in the request's transaction, or else as local work. */
+  /** Calls work in the request's transaction, or else as outside work. */
   run<T>(work: () => T): T;
   /** Reports an exception of the handler. Its writes then cannot commit, even if an error handler answers 200. */
   fail(): void;
@@ -53,9 +53,9 @@ export class OrdinaryRequest implements IncomingRequest {
 
   constructor(readonly reply?: Reply) {}
 
-  /** Strict pools allow local work. This also replaces a context that the request has inherited from another. */
+  /** Strict pools allow outside work. This also replaces a context that the request has inherited from another. */
   run<T>(work: () => T): T {
-    return enter("local", work);
+    return enter("outside", work);
   }
 
   fail(): void {}

@@ -27,7 +27,7 @@ function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
   if (!hasValidHeader) {
     return (
       "A gateway, a router or a service without the library has answered. " +
-      "Return the call's error; after a redirect, call the final URL; or make the call in local() if its work may commit alone"
+      "Return the call's error; after a redirect, call the final URL; or make the call in outside() if its work may commit alone"
     );
   }
   if (failures.holdMode === "not asked") {

@@ -239,7 +239,7 @@ export class Service {
 
 function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
   const advice =
-    'name it in the option routes with incoming: "accept", or call it as local work if it may commit alone';
+    'name it in the option routes with incoming: "accept", or call it as outside work if it may commit alone';
   return answered(refusal(`${effectiveMethod} ${path} takes no part in transactions; ${advice}`));
 }
 

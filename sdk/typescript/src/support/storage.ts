@@ -3,15 +3,15 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { processWide } from "./globals.js";
 
-/** A request, local work, or neither. */
-type Store = object | "local" | undefined;
+/** A request, outside work, or neither. */
+type Store = object | "outside" | undefined;
 
 export const storage = processWide("storage", new AsyncLocalStorage<Store>());
 
 export const enter = <T>(store: Store, work: () => T): T => storage.run(store, work);
 
 /** A socket keeps the context in which it was opened, and gives it to every later callback. So open it in here. */
-export const outside = <T>(work: () => T): T => storage.run(undefined, work);
+export const withoutContext = <T>(work: () => T): T => storage.run(undefined, work);
 
 /** Returns a function that calls back in the present context, whoever calls it. */
 export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...args: A) => R {
@@ -25,11 +25,11 @@ export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...a
  * Runs work that takes no part in the run: its statements commit by themselves on another connection, also on a strict
  * pool, and its calls have no header.
  */
-export function local<T>(work: () => T | PromiseLike<T>): Promise<T> {
-  return storage.run("local", async () => await work()); // the query of an ORM starts only when it is awaited
+export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
+  return storage.run("outside", async () => await work()); // the query of an ORM starts only when it is awaited
 }
 
-/** Reports whether the running code is in `local`, or in a request without a transaction. Its calls must have no header. */
-export function isLocal(): boolean {
-  return storage.getStore() === "local";
+/** Reports whether this code runs in `outside`, or in a request without a transaction. Its calls get no header. */
+export function isOutside(): boolean {
+  return storage.getStore() === "outside";
 }

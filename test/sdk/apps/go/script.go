@@ -251,9 +251,9 @@ func (sc scope) library(ctx context.Context, s step) error {
 			return err
 		}
 		return orderStep(ctx, order)
-	case "local":
+	case "outside":
 		sc.open = nil
-		return sc.run(concordat.Local(ctx), s.Steps)
+		return sc.run(concordat.Outside(ctx), s.Steps)
 	case "set_rollback_only":
 		return concordat.SetRollbackOnly(ctx)
 	case "active":

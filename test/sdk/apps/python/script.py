@@ -407,13 +407,13 @@ class Scope:
         else:
             concordat.after_rollback(function(callback))
 
-    async def do_local(self, step):
-        with concordat.local():
+    async def do_outside(self, step):
+        with concordat.outside():
             await self.wait([self.start(step.get("steps"))])
 
-    async def do_local_here(self, step):
-        """Like local, but in this thread."""
-        with concordat.local():
+    async def do_outside_here(self, step):
+        """Like outside, but in this thread."""
+        with concordat.outside():
             await self.but(begun={}).run(step["steps"])
 
     async def do_set_rollback_only(self, step):

@@ -71,7 +71,7 @@ class Database:
         if "a" in self.pooled:
             databases["tenants"] = databases["a"] | {"OPTIONS": {}, "ENGINE": "tenants"}
         databases["hooked"] = databases["a"] | {"OPTIONS": {} if "a" in self.pooled else MYSQL_OPTIONS}
-        databases["replica"] = databases["hooked"] | {"CONCORDAT": {"LOCAL": True}}
+        databases["replica"] = databases["hooked"] | {"CONCORDAT": {"OUTSIDE": True}}
 
         queue = os.environ.get("QUEUE")
         if queue:
@@ -256,7 +256,7 @@ class Database:
         """Run SQL on a cursor that was opened outside the run."""
 
         def execute():
-            with concordat.local():
+            with concordat.outside():
                 cursor = connections["a"].cursor()
             with cursor:
                 cursor.execute(step["sql"])

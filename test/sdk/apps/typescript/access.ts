@@ -1,7 +1,7 @@
 // The database accesses. Each is written as its own documentation shows it, apart from `wrap`.
 
 import { promisify } from "node:util";
-import { type IsolationLevel, local, type PoolOptions } from "concordat";
+import { type IsolationLevel, outside, type PoolOptions } from "concordat";
 import { wrap as wrapMysql } from "concordat/mysql2";
 import { wrap as wrapPg } from "concordat/pg";
 import newKnex from "knex"; // every variant needs it, and loading it later would stall the other requests
@@ -283,7 +283,7 @@ const typeorm: Open = async (config, options) => {
   });
   const settings = { ...address(config), username: config.user, poolSize: config.size, entities: [Account] };
   const dataSource = wrap(new DataSource({ ...settings, type: config.kind as "postgres" }), options);
-  await local(() => dataSource.initialize());
+  await outside(() => dataSource.initialize());
 
   // A subscriber gives every transaction a callback, and so a receipt. Only the cases that ask for it get one.
   // It knows a transaction by its query runner, as the event bus of Vendure does, and uses that runner's data.

@@ -5,7 +5,7 @@
 
 import type { IncomingMessage } from "node:http";
 import { promisify } from "node:util";
-import { finishHolds, isActive, type RouteOptions, type ServiceOptions } from "concordat";
+import { finishHolds, inTransaction, type RouteOptions, type ServiceOptions } from "concordat";
 import type { ErrorRequestHandler } from "express";
 import { accesses } from "./access.js";
 import { configs, HANDLED, pools, runScript, type Step, started, Thrown } from "./script.js";
@@ -37,7 +37,7 @@ const options: ServiceOptions = {
 
 function headersReport({ headers, headersDistinct, rawHeaders }: IncomingMessage) {
   const seesHeader = /concordat-transaction/i.test(JSON.stringify([headers, headersDistinct, rawHeaders]));
-  return { results: [String(isActive()), String(seesHeader)] };
+  return { results: [String(inTransaction()), String(seesHeader)] };
 }
 
 const isUnauthorized = ({ url, method, headers }: IncomingMessage) =>

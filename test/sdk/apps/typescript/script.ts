@@ -235,9 +235,9 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
     case "set_rollback_only":
       return concordat.setRollbackOnly();
     case "active":
-      return report.results.push(String(concordat.isActive()));
-    case "local":
-      return concordat.local(() => run(steps, { ...scope, open: {} }));
+      return report.results.push(String(concordat.inTransaction()));
+    case "outside":
+      return concordat.outside(() => run(steps, { ...scope, open: {} }));
     case "independent":
       return concordat.independent();
   }

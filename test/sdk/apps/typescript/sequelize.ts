@@ -1,6 +1,6 @@
 // An example of an adapter for an ORM with a pool of its own: Sequelize 6, with pg or mysql2.
 
-import { afterCommit, isActive, type PoolOptions } from "concordat";
+import { afterCommit, inTransaction, type PoolOptions } from "concordat";
 import { joinPool } from "concordat/adapter";
 import { type Sequelize, Transaction } from "sequelize";
 
@@ -59,6 +59,6 @@ export function wrap(sequelize: Sequelize, options?: PoolOptions): Sequelize {
 // Sequelize's own hook must wait for the global commit.
 const afterLocalCommit = Transaction.prototype.afterCommit;
 Transaction.prototype.afterCommit = function (hook) {
-  if (isActive()) void afterCommit(() => hook(this));
+  if (inTransaction()) void afterCommit(() => hook(this));
   else afterLocalCommit.call(this, hook);
 };

@@ -1,5 +1,5 @@
 import { PrismaPg } from "@prisma/adapter-pg";
-import { local } from "concordat";
+import { outside } from "concordat";
 import { wrap } from "concordat/prisma";
 import { column, type Db, declared, holdFrom, type Open, pgPool, taken } from "./access.js";
 import { PrismaClient } from "./prisma/client.js";
@@ -37,12 +37,12 @@ export const open: Open = async (config, options) => {
   // Prisma would send each of these in the context of the first, which is not in the run.
   const extended = root.$extends({});
   const special = async (sql: string, id: number) => {
-    const outside = local(() => find(root, id));
-    if (!sql) return Promise.all([outside, find(root, id)]);
+    const apart = outside(() => find(root, id));
+    if (!sql) return Promise.all([apart, find(root, id)]);
 
     const increment = extended.account.update({ where: { id }, data: { balance: { increment: 1 } } });
     const [before, [, after]] = await Promise.all([
-      outside,
+      apart,
       extended.$transaction([extended.$executeRawUnsafe(sql), increment]),
     ]);
     return [before, after.balance];

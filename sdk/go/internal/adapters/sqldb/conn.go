@@ -20,11 +20,11 @@ type conn struct {
 	*connector
 	loans int // how often database/sql has put it back
 
-	held        *session
-	usedOutside bool    // a statement has run on held
-	usedLocally bool    // one of them had a Local context
-	tx          *sql.Tx // on held
-	txLocal     bool    // tx was begun with a Local context
+	held          *session
+	usedOutside   bool    // a statement has run on held
+	markedOutside bool    // one of them had an Outside context
+	tx            *sql.Tx // on held
+	txOutside     bool    // tx was begun with an Outside context
 
 	request   *request.Request // in which it was last used, or nil
 	handle    *localtx.Handle  // in that request
@@ -37,10 +37,10 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	switch {
 	case c.savepoint != nil:
 		return c.request, nil
-	case c.tx != nil && c.txLocal:
+	case c.tx != nil && c.txOutside:
 		return nil, nil
 	case c.tx != nil:
-		return nil, request.Outside(ctx)
+		return nil, request.RefuseRun(ctx)
 	}
 
 	// A sql.Conn promises one session, but work inside and outside a run uses two.
@@ -48,17 +48,17 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		"take one connection inside the transaction, and another for other work"
 
 	if c.request != nil && c.handle.ChangedSession() {
-		if request.IsLocal(ctx) {
+		if request.IsOutside(ctx) {
 			return nil, c.request.Failures.Fail(wire.RollbackOnly(problem, nil))
 		}
 		return c.request, nil // a deferred reset often has another context, and must still reach this session
 	}
 
 	// The same holds for work outside a run. Refusing its reset as a lost context would leave a tenant or a lock in the pool.
-	c.usedLocally = c.usedLocally || request.IsLocal(ctx)
+	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
 	case request.From(ctx) != nil:
-	case c.usedLocally:
+	case c.markedOutside:
 		return nil, nil
 	case c.usedOutside:
 		return nil, request.CheckLostContext(ctx)
@@ -131,7 +131,7 @@ func (c *conn) Close() error {
 func (c *conn) putBack(discard bool) {
 	c.loans++
 	c.giveBack(discard)
-	c.usedOutside, c.usedLocally = false, false
+	c.usedOutside, c.markedOutside = false, false
 
 	if c.savepoint != nil {
 		_ = c.request.Failures.Fail(wire.RollbackOnly("a connection went back to the pool after BEGIN, without COMMIT or ROLLBACK; use BeginTx", nil))
@@ -179,7 +179,7 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 	}
 	level := sql.IsolationLevel(options.Isolation)
 	if r == nil {
-		c.txLocal = request.IsLocal(ctx)
+		c.txOutside = request.IsOutside(ctx)
 		return c, c.outside(ctx, func(target) (err error) {
 			c.tx, err = c.held.BeginTx(ctx, &sql.TxOptions{Isolation: level, ReadOnly: options.ReadOnly})
 			return err
@@ -246,7 +246,7 @@ func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (resu
 
 func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (driver.Rows, error) {
 	if strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
-		ctx = request.Local(ctx) // GORM asks this when it opens, with a context that the application cannot mark
+		ctx = request.Outside(ctx) // GORM asks this when it opens, with a context that the application cannot mark
 	}
 	r, err := c.route(ctx)
 	if err != nil {

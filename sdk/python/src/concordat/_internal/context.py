@@ -6,8 +6,8 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Final
 
-LOCAL: Final = "local"
-context: ContextVar[object] = ContextVar("concordat", default=None)  # a request, LOCAL or None
+OUTSIDE: Final = "outside"
+context: ContextVar[object] = ContextVar("concordat", default=None)  # a request, OUTSIDE or None
 
 
 class Bound(AbstractContextManager[None]):

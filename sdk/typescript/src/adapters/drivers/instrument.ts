@@ -6,7 +6,7 @@ import type { Syntax } from "../../branch/dialect.js";
 import { Statement } from "../../localtx/sqltext/sqltext.js";
 import { tokenize } from "../../localtx/sqltext/token.js";
 import { current } from "../../request/context.js";
-import { bind, outside } from "../../support/storage.js";
+import { bind, withoutContext } from "../../support/storage.js";
 import { pooledConnections } from "../wrapped.js";
 import type { Callback } from "./pool.js";
 
@@ -16,7 +16,7 @@ export function keepContext(prototype: object, method: string): void {
 
   Reflect.set(prototype, method, function (this: unknown, ...args: unknown[]) {
     const bound = args.map((arg) => (typeof arg === "function" ? bind(arg as Callback) : arg));
-    return outside(() => original.apply(this, bound));
+    return withoutContext(() => original.apply(this, bound));
   });
 }
 
@@ -46,7 +46,7 @@ export function refuseEscapes(
     const message =
       "a statement would commit alone, because its pool is not wrapped or its connection was taken outside the run; " +
       "wrap the pool or the ORM (for Sequelize and others, see joinPool of concordat/adapter) and take the connection inside the run. " +
-      "For the client of a job queue, see docs/guides/job-queues.md. If the statement may commit alone, use local()";
+      "For the client of a job queue, see docs/guides/job-queues.md. If the statement may commit alone, use outside()";
     return refuse(request.failures.fail("rollback-only", message), args);
   });
 }

@@ -101,7 +101,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       ping: (callback: unknown) => statement("query")("SELECT 1", callback),
       addCommand() {
         throw new Error(
-          "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or local() if the work may commit alone",
+          "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may commit alone",
         );
       },
       release: () => session.release(resets),

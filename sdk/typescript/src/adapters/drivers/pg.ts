@@ -47,7 +47,7 @@ export const pgDriver: Driver<Client> = {
         const [config] = args;
         if (isCursor(config)) {
           throw new Error(
-            "a cursor or stream would block the connection of the branch; read in pages, or in local(), where statements commit alone and do not see the writes of the transaction",
+            "a cursor or stream would block the connection of the branch; read in pages, or in outside(), where statements commit alone and do not see the writes of the transaction",
           );
         }
 

@@ -10,7 +10,7 @@ import { application } from "../../request/application.js";
 import { pendingCallbacks } from "../../request/callback.js";
 import { checkSender, context, waitForCallbacks } from "../../request/context.js";
 import type { Request } from "../../request/request.js";
-import { outside } from "../../support/storage.js";
+import { withoutContext } from "../../support/storage.js";
 import { ConcordatError } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
 import { pooledConnections } from "../wrapped.js";
@@ -20,7 +20,7 @@ export interface PoolOptions {
   participant?: string;
   /**
    * Refuses work that has lost its context, which would commit alone. The pool then works only in a transaction, in a
-   * request that has passed the middleware, and in `local`.
+   * request that has passed the middleware, and in `outside`.
    */
   strict?: boolean;
 }
@@ -64,8 +64,8 @@ export function join<Connection extends EventEmitter>(
     ...driver,
     participant,
     slots: new HoldSlots(pool),
-    acquire: () => outside(() => pool.acquire()),
-    release: (connection: Connection, discard) => outside(() => pool.release(connection, discard)),
+    acquire: () => withoutContext(() => pool.acquire()),
+    release: (connection: Connection, discard) => withoutContext(() => pool.release(connection, discard)),
     exhausted: () => pool.exhausted(),
   };
   const sessions = new WeakMap<Connection, Session>();
@@ -99,10 +99,10 @@ export function join<Connection extends EventEmitter>(
     acquire() {
       const store = context();
       if (typeof store === "object") return store.branch(source).then((local) => createStandIn(store, local));
-      if (store === "local" || !strict) return undefined;
+      if (store === "outside" || !strict) return undefined;
 
       const message =
-        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use local() if it may commit alone";
+        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use outside() if it may commit alone";
       return Promise.reject(new ConcordatError("no-transaction", message));
     },
 

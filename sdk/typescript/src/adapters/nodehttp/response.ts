@@ -1,5 +1,5 @@
 import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
-import { type IncomingRequest, local } from "../../adapter.js";
+import { type IncomingRequest, outside } from "../../adapter.js";
 
 /** The most bytes of a body that wait in memory. */
 const MAX_BUFFERED = 1 << 20;
@@ -53,7 +53,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     if (!res.writableNeedDrain) res.emit("drain");
   };
   // Earlier middleware, such as a session store, may use a pool when the response ends. It is not part of the run.
-  const flush = () => void local(send).catch((error) => res.destroy(error));
+  const flush = () => void outside(send).catch((error) => res.destroy(error));
 
   /** Returns a method that does what `buffering` says until the request is prepared, and then calls the original. */
   const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {

@@ -11,7 +11,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { pipeline } from "node:stream/promises";
 import type { TLSSocket } from "node:tls";
-import { local } from "../../adapter.js";
+import { outside } from "../../adapter.js";
 
 /** Carries these properties of the original connection, on which allowlists and `trust proxy` rely. */
 const PEER_HEADER = "concordat-peer";
@@ -72,7 +72,7 @@ export function listenForWorkers(req: IncomingMessage, holder: string): void {
     relayed.add(req);
     server.emit("request", req, res);
   });
-  void local(() => relay.on("error", warn).listen({ path, exclusive: true }).unref());
+  void outside(() => relay.on("error", warn).listen({ path, exclusive: true }).unref());
 
   server.once("close", () => relay.close(() => listening.delete(path)));
   process.once("exit", () => rmSync(path, { force: true }));

@@ -21,8 +21,8 @@ func newApp(t *testing.T) (http.Handler, func() int) {
 	}
 	pool, err := sql.Open("pgx", os.Getenv("DATABASE_URL"))
 	must(err)
-	db, local := concordat.WrapDB(pool), concordat.Local(context.Background())
-	_, err = db.ExecContext(local, "DELETE FROM bookings")
+	db, outside := concordat.WrapDB(pool), concordat.Outside(context.Background())
+	_, err = db.ExecContext(outside, "DELETE FROM bookings")
 	must(err)
 
 	routes := map[string]concordat.Route{"POST /bookings": {Incoming: concordat.Require}}
@@ -35,7 +35,7 @@ func newApp(t *testing.T) (http.Handler, func() int) {
 		}
 	}
 	count := func() (n int) {
-		must(db.QueryRowContext(local, "SELECT count(*) FROM bookings").Scan(&n))
+		must(db.QueryRowContext(outside, "SELECT count(*) FROM bookings").Scan(&n))
 		return n
 	}
 	return service.Middleware(http.HandlerFunc(book)), count

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 from ..request.arrival import Arrival, hide_header
-from ..request.context import local
+from ..request.context import outside
 from ..request.incoming import IncomingRequest, must_send
 from ..request.route import ServiceOptions
 from ..request.service import Service
@@ -76,7 +76,7 @@ class Middleware:
 
         hide_header(scope)
         if request is None:
-            with local():  # asyncio can pass on the context of the connection's previous request
+            with outside():  # asyncio can pass on the context of the connection's previous request
                 await self.app(scope, receive, send)
         else:
             await _Exchange(request, scope, receive, send).run(self.app)

@@ -22,7 +22,7 @@ def _send_outside_runs(*args: Any, **options: Any) -> Any:
         raise request.state.forbid(
             "a Celery task would start before the global commit, and also after a rollback: use a job queue in the "
             "database, as docs/guides/job-queues.md shows. If the task may be lost, send it in concordat.after_commit "
-            "or with Django's delay_on_commit; if it may start now and survive a rollback, in concordat.local()"
+            "or with Django's delay_on_commit; if it may start now and survive a rollback, in concordat.outside()"
         )
     return _send_task(*args, **options)
 

@@ -31,7 +31,7 @@ def wrap(session: SessionT) -> SessionT:
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        # In local work, the service would prepare what never commits. In a run, the adapter adds a new header.
+        # In outside work, the service would prepare what never commits. In a run, the adapter adds a new header.
         request.headers.pop(TRANSACTION_HEADER, None)
 
         # requests follows a redirect by calling this method again.

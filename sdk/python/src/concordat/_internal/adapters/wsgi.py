@@ -11,7 +11,7 @@ from http.client import responses
 from typing import TYPE_CHECKING, Any
 
 from ..request.arrival import Arrival, hide_header
-from ..request.context import local
+from ..request.context import outside
 from ..request.incoming import IncomingRequest, must_send, report_exception
 from ..request.route import ServiceOptions
 from ..request.service import Service
@@ -72,9 +72,9 @@ class Middleware:
         if request:
             return _Exchange(request).run(self.app, environ, start_response)
 
-        with local():
+        with outside():
             body = self.app(environ, start_response)
-        return _Body(body, local) if _is_computed(body, environ) else body
+        return _Body(body, outside) if _is_computed(body, environ) else body
 
     def _arrival(self, environ: dict[str, Any]) -> Arrival:
         arrival = Arrival.from_wsgi(environ, self)

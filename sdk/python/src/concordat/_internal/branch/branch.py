@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from ..context import LOCAL, Bound
+from ..context import OUTSIDE, Bound
 from ..log import logger
 from ..wire.errors import ConflictError, Error, SecondCallError
 from ..wire.failure import LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, lost_hold
@@ -121,7 +121,7 @@ class Branch(ABC):
             # Pools can deadlock as rows do, but not with a run that holds nothing yet.
             wait = state.remaining() if holds_nothing else state.connection_timeout
             try:
-                with Bound(LOCAL):
+                with Bound(OUTSIDE):
                     self.lease = lease(max(0.001, min(wait, state.remaining())))
             except PoolTimeoutError as error:
                 state.check()
@@ -161,7 +161,7 @@ class Branch(ABC):
 
         Return whether nothing is left to settle.
         """
-        with self.lock, Bound(LOCAL):
+        with self.lock, Bound(OUTSIDE):
             settled = not self.receipt
             if not self.connected:
                 return settled

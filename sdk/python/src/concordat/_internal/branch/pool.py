@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from ..context import LOCAL, Bound
+from ..context import OUTSIDE, Bound
 from ..runtime import Runtime, WaitQueue
 from ..wire.names import PARTICIPANT
 from .dialect import Dialect
@@ -83,7 +83,7 @@ class Database:
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         """Run a statement on any connection of the pool."""
-        with Bound(LOCAL):
+        with Bound(OUTSIDE):
             lease = self.lease(1.0)
             try:
                 rows = query(lease.connection, sql)

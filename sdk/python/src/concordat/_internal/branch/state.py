@@ -86,7 +86,7 @@ class RunState:
             raise NoTransactionError(
                 "the request has ended, or has begun to stream its response: do this work earlier. Work for after the "
                 "commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use a new "
-                "session in concordat.local()",
+                "session in concordat.outside()",
                 self.id,
             )
         self.check_failure()

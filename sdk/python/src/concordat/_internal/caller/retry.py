@@ -111,7 +111,8 @@ class Transaction:
     async def submit(self, payloads: Mapping[str, object]) -> Result[None]:
         if request := current():
             raise Error(
-                "Submit inside a run would commit alone: use add_payload, or concordat.local() if it may commit alone",
+                "Submit inside a run would commit alone: use add_payload, "
+                "or concordat.outside() if it may commit alone",
                 request.id,
             )
         branches = [payload_branch(participant, payload) for participant, payload in payloads.items()]

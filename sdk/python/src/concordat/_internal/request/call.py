@@ -233,7 +233,7 @@ class OutgoingCall:
         if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
                 f"a redirect leads to another origin, {exchange.target}, which must not get the transaction's signed "
-                "header: call that URL directly, or in concordat.local() if its work may commit alone"
+                "header: call that URL directly, or in concordat.outside() if its work may commit alone"
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
@@ -303,7 +303,7 @@ class OutgoingCall:
                 "the response has no valid Concordat-Receipts, so its work may have been committed alone "
                 f"({exchange.target} has answered with status {answer.status}): add the middleware to that service, "
                 "let a cache in front of it pass requests with the header Concordat-Transaction, or make the call in "
-                "concordat.local() if its work may commit alone",
+                "concordat.outside() if its work may commit alone",
             )
 
         self._work.receipts += receipts

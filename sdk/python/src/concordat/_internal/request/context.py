@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from ..context import LOCAL, Bound, context
+from ..context import OUTSIDE, Bound, context
 from ..wire.errors import Error, NoTransactionError
 from .request import Request
 from .serializable import INDEPENDENT_REFUSAL, PAYLOAD_REFUSAL
@@ -23,16 +23,16 @@ def require_request(what: str) -> Request:
 
 
 def check_strict() -> None:
-    """Refuse work that is neither in a run nor local."""
+    """Refuse work that is neither in a run nor marked as outside."""
     if context.get() is None:
         raise NoTransactionError(
             "this database is strict, and the work is outside a transaction: give a thread its context with "
-            "contextvars.copy_context().run, or mark the work with concordat.local() if it may commit alone"
+            "contextvars.copy_context().run, or mark the work with concordat.outside() if it may commit alone"
         )
 
 
 def in_transaction() -> bool:
-    """Return whether this code is part of a transaction, as its caller or in a service. Local work is not.
+    """Return whether this code is part of a transaction, as its caller or in a service. Outside work is not.
 
     It stays true in work that outlives its request, because that work must fail and not commit alone.
     """
@@ -63,13 +63,13 @@ def set_rollback_only(reason: str = "the application has called set_rollback_onl
         request.state.forbid(reason)
 
 
-def local() -> AbstractContextManager[None]:
+def outside() -> AbstractContextManager[None]:
     """Return a context in which work takes no part in the transaction.
 
     Its calls have no header, and its statements commit by themselves, also on a strict pool. They use another
     connection than the transaction, so with SQLAlchemy they need a session of their own.
     """
-    return Bound(LOCAL)
+    return Bound(OUTSIDE)
 
 
 def independent() -> None:

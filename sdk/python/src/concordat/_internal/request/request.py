@@ -16,7 +16,7 @@ from ..branch.isolation import Isolation
 from ..branch.pool import Database
 from ..branch.prepare import prepare
 from ..branch.state import RunState
-from ..context import LOCAL, Bound
+from ..context import OUTSIDE, Bound
 from ..hold.hold import HeldWork, Hold
 from ..hold.limits import lease_for_hold
 from ..hold.pending import PendingCallback, run_callbacks
@@ -166,7 +166,7 @@ class Request:
         for decorate in callback_decorators:
             callback = decorate(callback)
 
-        with Bound(LOCAL):
+        with Bound(OUTSIDE):
             variables = copy_context()  # the application may keep its tenant there
         pending = PendingCallback(lambda: self.runtime.call_back(callback, variables), on_rollback)
         self._callbacks.append((pending, self.open_scopes.intersection(scopes)))

@@ -59,7 +59,7 @@ def check_confirmation(request: Request, target: str, status: int, outcome: Rece
     if not outcome:
         advice = (
             "A gateway, a router or a service without the library has answered. Raise an error; after a redirect, call "
-            "the final URL; or make the call in concordat.local() if its work may commit alone"
+            "the final URL; or make the call in concordat.outside() if its work may commit alone"
         )
     elif request.header.tickets is None:
         advice = (

@@ -53,7 +53,7 @@ def _installed_twice(outer: IncomingRequest) -> Reply:
 def _takes_no_part(method: str, path: str) -> str:
     return (
         f"{method} {normalize(path)} takes no part in transactions: name it in the option routes with "
-        "incoming='accept', or call it as local work if it may commit alone"
+        "incoming='accept', or call it as outside work if it may commit alone"
     )
 
 
@@ -151,7 +151,7 @@ class Service:
 
         Returns:
             An IncomingRequest if it takes part. A Reply if the library has answered: do not run the handler. None for
-            an ordinary request: run the handler in ``concordat.local()``, as a server may leak another's context.
+            an ordinary request: run the handler in ``concordat.outside()``, as a server may leak another's context.
             A request to a route that ignores transactions is an ordinary one. Inside another request that takes part,
             an ordinary one fails the run.
         """

@@ -5,7 +5,7 @@ uses that same object. Only its driver connection and the state of its transacti
 
 - The wrapper *lends* its driver connection, with the session's settings, to the branch, and gets it back afterwards.
 - In the context of a run, it has a second transaction state, whose connection turns transactions into savepoints.
-- Other work of the thread, as in ``concordat.local()``, sees the first state, and opens a connection if it needs one.
+- Other work of the thread, as in ``concordat.outside()``, sees the first state, and opens a connection if it needs one.
 
 A lent connection belongs to no thread. If the wrapper is closed meanwhile, the loan is *detached*: the branch goes on,
 and closes the connection when it ends. A branch that may be held is detached from the start, because the thread
@@ -33,7 +33,7 @@ from ...branch.driver import Lease, PoolTimeoutError
 from ...branch.mysql import MYSQL
 from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
-from ...context import LOCAL, Bound, context
+from ...context import OUTSIDE, Bound, context
 from ...request import testmode
 from ...request.callback import followers
 from ...request.context import check_strict, current
@@ -65,7 +65,7 @@ def install() -> None:
 def check_databases() -> None:
     """Raise ImproperlyConfigured for a wrong option of a database, and outside test mode for an unsupported one."""
     for alias, entry in connections.settings.items():
-        if entry.get("CONCORDAT", {}).get("LOCAL") or entry["ENGINE"] == "django.db.backends.dummy":
+        if entry.get("CONCORDAT", {}).get("OUTSIDE") or entry["ENGINE"] == "django.db.backends.dummy":
             continue
 
         # This wrapper does not connect, and is not kept: a server may still fork, or replace threads by greenlets.
@@ -83,7 +83,7 @@ def _refusal(alias: str) -> str:
     return (
         f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those. In a "
         "test, call concordat.testing.start() in the settings. If all its writes may commit alone, keep it out with "
-        '"CONCORDAT": {"LOCAL": True} in DATABASES'
+        '"CONCORDAT": {"OUTSIDE": True} in DATABASES'
     )
 
 
@@ -117,9 +117,9 @@ def _watch_atomic_blocks() -> None:
 
 def _extend(wrapper: Any) -> Any:
     options = wrapper.settings_dict.get("CONCORDAT", {})
-    if unknown := options.keys() - {"PARTICIPANT", "STRICT", "LOCAL"}:
+    if unknown := options.keys() - {"PARTICIPANT", "STRICT", "OUTSIDE"}:
         raise ImproperlyConfigured(f"database {wrapper.alias!r}: CONCORDAT has the unknown keys {sorted(unknown)}")
-    if options.get("LOCAL"):
+    if options.get("OUTSIDE"):
         return wrapper
 
     if missing := [name for name in (*_blank_state(), "_close", "_set_autocommit") if not hasattr(wrapper, name)]:
@@ -173,7 +173,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
     connection: Any
 
     def __init__(self, *args: Any, **options: Any) -> None:  # as in DatabaseWrapper.copy
-        with Bound(LOCAL):
+        with Bound(OUTSIDE):
             super().__init__(*args, **options)
         self._init_mixin()
 
@@ -199,7 +199,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
             return
 
         request.state.check()
-        with Bound(LOCAL):
+        with Bound(OUTSIDE):
             _refuse_open_transaction(self, request)
             autocommit = self.settings_dict["AUTOCOMMIT"]
             if self.connection is not None and not self.in_atomic_block:
@@ -222,7 +222,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         _state(self).update(
             _blank_state(), connection=Connection(request, scheduler, autocommit), autocommit=autocommit
         )
-        self._notice_other_session()  # connecting may have run statements as local work
+        self._notice_other_session()  # connecting may have run statements as outside work
 
     def close(self) -> None:
         if not current():
@@ -231,7 +231,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
             return
 
         super().close()
-        with Bound(LOCAL):  # a thread that ends closes its connection only once
+        with Bound(OUTSIDE):  # a thread that ends closes its connection only once
             if not self.in_atomic_block:
                 self.close()
 
@@ -378,20 +378,20 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     elif not hasattr(details["cursor"], "concordat_joined"):
         raise request.state.forbid(
             f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit apart from it: "
-            "open a cursor inside the transaction, or both open and use it in concordat.local() if its work may "
+            "open a cursor inside the transaction, or both open and use it in concordat.outside() if its work may "
             "commit alone"
         )
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
         raise request.state.forbid(
             "atomic(durable=True) promises a commit at its end, but the transaction commits later: remove durable and "
             "make what relies on the commit a job, as docs/guides/job-queues.md shows. If it may be lost, move it to "
-            "on_commit; if the block may commit alone, run it in concordat.local()"
+            "on_commit; if the block may commit alone, run it in concordat.outside()"
         )
     return execute(sql, params, many, details)
 
 
 class _Loan:
-    """A wrapper's driver connection while a branch has it. The branch calls this as local work."""
+    """A wrapper's driver connection while a branch has it. The branch calls this as outside work."""
 
     def __init__(self, wrapper: _Mixin, database: _Alias, request: Request, wait: float) -> None:
         self._wrapper, self._database, self._request = wrapper, database, request
@@ -421,7 +421,7 @@ class _Loan:
         # A wrapper that has the lock is getting another connection, and may be waiting for the pool to have this one.
         if wrapper._loan_lock.acquire(blocking=False):
             try:
-                # Local work may have opened a second connection. Only the wrapper's thread knows that it is unused.
+                # Outside work may have opened a second connection. Only the wrapper's thread knows that it is unused.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
@@ -463,14 +463,14 @@ class _Alias(Database):
         return (
             f"the aliases {other._alias!r} and {self._alias!r} name one database, where they cannot share a "
             "transaction. Use only one alias while concordat.in_transaction() is true. As a last resort, give a "
-            'replica "CONCORDAT": {"LOCAL": True} in DATABASES: it then misses the writes of the transaction, its own '
-            "writes commit alone, and a serializable transaction does not validate its reads"
+            'replica "CONCORDAT": {"OUTSIDE": True} in DATABASES: it then misses the writes of the transaction, its '
+            "own writes commit alone, and a serializable transaction does not validate its reads"
         )
 
     def pool_size(self) -> int | None:
         if not self.settings["OPTIONS"].get("pool"):
             return None
-        with Bound(LOCAL):
+        with Bound(OUTSIDE):
             return int(self._new_wrapper().pool.max_size)
 
     def lease(self, wait: float) -> Lease:

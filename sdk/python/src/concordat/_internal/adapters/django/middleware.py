@@ -24,7 +24,7 @@ from django.urls import set_urlconf
 from django.utils.module_loading import import_string
 
 from ...request.arrival import Arrival, hide_header
-from ...request.context import local
+from ...request.context import outside
 from ...request.incoming import IncomingRequest, report_exception
 from ...request.service import Service
 from ...wire.reply import Reply
@@ -68,8 +68,8 @@ class Middleware:
 
         _hide_header(request)
         if incoming is None:
-            with local():
-                return _stream_in(local, self._get_response(request))
+            with outside():
+                return _stream_in(outside, self._get_response(request))
 
         try:
             with incoming.context():
@@ -88,8 +88,8 @@ class Middleware:
 
         _hide_header(request)
         if incoming is None:
-            with local():
-                return _stream_in(local, await self._get_response(request))
+            with outside():
+                return _stream_in(outside, await self._get_response(request))
 
         try:
             with incoming.context():

@@ -14,7 +14,7 @@ from django.db.backends.signals import connection_created
 
 from ...branch.driver import PoolTimeoutError, query
 from ...branch.statement import UNKNOWN
-from ...context import LOCAL, Bound
+from ...context import OUTSIDE, Bound
 from ...localtx.sqltext.sqltext import analyze
 from ...wire.errors import ConflictError
 from ...wire.failure import LOCK_TIMEOUT, Failure
@@ -59,7 +59,7 @@ class FirstSession:
     def adapt(self, held: Connection, wrapper: Any) -> None:
         """Copy the settings of a later call's own connection to the held one, or fail the run."""
         request = held.request
-        with Bound(LOCAL):
+        with Bound(OUTSIDE):
             others, values = self._inspect(held, wrapper)
 
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:

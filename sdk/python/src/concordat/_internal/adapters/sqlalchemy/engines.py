@@ -26,7 +26,7 @@ from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
 from ...branch.state import RunState
 from ...branch.statement import Statement
-from ...context import LOCAL, Bound
+from ...context import OUTSIDE, Bound
 from ...localtx.overlap import Scheduler
 from ...localtx.scope import Scope
 from ...localtx.transaction import LocalTransaction
@@ -67,7 +67,7 @@ def wrap(
     Args:
         engine: An engine for PostgreSQL, MariaDB or MySQL. Another raises ValueError, except in test mode.
         participant: The participant's name. It is needed only if the database has several.
-        strict: Refuse work outside a run unless it is local, so that a lost context cannot commit alone.
+        strict: Refuse work that is neither in a run nor in outside(), so that a lost context cannot commit alone.
         delay_commit_listeners: What a run does with the listeners of a session's event after_commit. By default, a
             commit that has any fails the run. If True, they are called after the global commit, and must keep their
             data on the session, as in ``session.info``. If False, they are called at the local commit, and must give
@@ -100,7 +100,7 @@ def _refusal(engine: Engine) -> str:
     return (
         f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
         f"{', '.join(_DRIVERS)}. In a test, turn on concordat.testing before the engine is wrapped. If all its writes "
-        "may commit alone, do not wrap this engine, and use it in concordat.local()"
+        "may commit alone, do not wrap this engine, and use it in concordat.outside()"
     )
 
 
@@ -128,7 +128,7 @@ class _Engine(Database):
         return (
             f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. Use "
             "only one engine while concordat.in_transaction() is true. As a last resort, use a replica in "
-            "concordat.local(): it then misses the writes of the transaction, its own writes commit alone, and a "
+            "concordat.outside(): it then misses the writes of the transaction, its own writes commit alone, and a "
             "serializable transaction does not validate its reads"
         )
 
@@ -237,7 +237,7 @@ def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnect
         database = (request.hold or request).storage.setdefault(database, copy.copy(database))
         if database._destination:
             try:
-                with Bound(LOCAL):
+                with Bound(OUTSIDE):
                     database.lease(request.state.remaining()).release()  # to see where this checkout would go
             except Error as error:
                 raise request.state.forbid(str(error)) from None
@@ -406,7 +406,7 @@ class PooledConnection(Connection):
     def detach(self) -> None:
         raise Error(
             "a connection that takes part in a run cannot be detached: if its work may commit alone, open it in "
-            "concordat.local()"
+            "concordat.outside()"
         )
 
 

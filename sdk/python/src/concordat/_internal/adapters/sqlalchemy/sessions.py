@@ -202,6 +202,6 @@ def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
     else:
         advice = _OLDER
     raise request.state.forbid(
-        f"this connection would commit apart from the run: {advice}; or do the work in concordat.local() if it may "
+        f"this connection would commit apart from the run: {advice}; or do the work in concordat.outside() if it may "
         "commit alone"
     )

@@ -273,7 +273,7 @@ public final class Dubbo extends Rpc {
         return switch (how) {
             case "future" -> // What is chained to the future must run in the transaction.
                 scripts.future(script)
-                        .thenApply(report -> Concordat.isActive() ? report : "{\"results\": [\"lost\"]}")
+                        .thenApply(report -> Concordat.inTransaction() ? report : "{\"results\": [\"lost\"]}")
                         .get();
             case "late" -> scripts.late(script).get();
             case "async" -> {

@@ -348,7 +348,7 @@ final class Grpc extends Rpc {
         ClientCalls.asyncUnaryCall(call, script, new StreamObserver<>() {
             @Override
             public void onNext(String report) {
-                result.complete(Concordat.isActive() ? report : "{\"results\": [\"lost\"]}");
+                result.complete(Concordat.inTransaction() ? report : "{\"results\": [\"lost\"]}");
             }
 
             @Override

@@ -63,7 +63,7 @@ abstract class Rpc {
     static Variant.Response serve(Variant variant, String route, boolean seesHeader, String script) {
         return route.matches("/headers|/ignored")
                 ? new Variant.Response(
-                        200, "{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.isActive(), seesHeader))
+                        200, "{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.inTransaction(), seesHeader))
                 : Script.serve(variant, script);
     }
 

@@ -117,7 +117,7 @@ final class Script {
                 || Collections.list(request.getHeaderNames()).stream().anyMatch(name::equalsIgnoreCase);
 
         response.setHeader("Cache-Control", "max-age=60");
-        response.getWriter().write("{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.isActive(), seesHeader));
+        response.getWriter().write("{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.inTransaction(), seesHeader));
     }
 
     private synchronized String report() {
@@ -193,7 +193,7 @@ final class Script {
         HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(url))
                 .header("Content-Type", "application/json") // Without it, Express and FastAPI do not read the script.
                 .POST(
-                        Concordat.isActive() && client instanceof ConcordatHttpClient
+                        Concordat.inTransaction() && client instanceof ConcordatHttpClient
                                 ? BodyPublishers.ofInputStream(() -> readableOnce)
                                 : BodyPublishers.ofString(body));
         headers.forEach(request::header);
@@ -228,7 +228,7 @@ final class Script {
             case "client_info" -> Jdbc.held(db).peek().setClientInfo("ApplicationName", "ann");
             case "bind" -> bind(db, s);
             case "set_rollback_only" -> Concordat.setRollbackOnly("on purpose");
-            case "active" -> give(Concordat.isActive());
+            case "active" -> give(Concordat.inTransaction());
             case "try" -> {
                 try {
                     steps.run();
@@ -278,7 +278,7 @@ final class Script {
                     Concordat.afterRollback(() -> unchecked(steps));
                 }
             }
-            case "local" -> Concordat.local(steps);
+            case "outside" -> Concordat.outside(steps);
             case "independent" -> Concordat.independentCalls();
             case "submit" -> {
                 Map<String, String> payloads = new LinkedHashMap<>();

@@ -69,7 +69,7 @@ public final class Concordat {
     }
 
     /** Returns whether this thread takes part in a transaction. */
-    public static boolean isActive() {
+    public static boolean inTransaction() {
         Context context = Context.current();
         return context != null && context.joined();
     }
@@ -100,13 +100,13 @@ public final class Concordat {
      * Makes the whole transaction roll back, whatever this handler or function returns. Its further statements and
      * calls fail, and the caller gets a {@link ConcordatException.RollbackOnly} with the reason.
      *
-     * @throws ConcordatException.NoTransaction if there is nothing to roll back; see {@link #isActive}
+     * @throws ConcordatException.NoTransaction if there is nothing to roll back; see {@link #inTransaction}
      */
     public static void setRollbackOnly(String reason) {
         Request request = Context.currentRequest();
         if (request == null) {
             throw new ConcordatException.NoTransaction(
-                    null, "there is no transaction to roll back; ask Concordat.isActive() before" + " setRollbackOnly");
+                    null, "there is no transaction to roll back; ask Concordat.inTransaction() before setRollbackOnly");
         }
         request.run.setRollbackOnly("marked as rollback-only: " + reason);
     }
@@ -209,13 +209,13 @@ public final class Concordat {
     }
 
     /** Runs work that takes no part: its calls have no header, and its statements commit by themselves. */
-    public static <E extends Throwable> void local(Action<E> work) throws E {
-        Context.run(Context.LOCAL, work);
+    public static <E extends Throwable> void outside(Action<E> work) throws E {
+        Context.run(Context.OUTSIDE, work);
     }
 
-    /** Like {@link #local}, for work that returns a value. */
-    public static <T, E extends Throwable> T callLocal(Work<T, E> work) throws E {
-        return Context.call(Context.LOCAL, work);
+    /** Like {@link #outside}, for work that returns a value. */
+    public static <T, E extends Throwable> T callOutside(Work<T, E> work) throws E {
+        return Context.call(Context.OUTSIDE, work);
     }
 
     /** Returns a task that takes part in this thread's run, wherever it runs. Wait for it before the request ends. */
@@ -232,7 +232,7 @@ public final class Concordat {
 
     /**
      * Decorates a task of an executor. If this thread is in a run, the task's statements and calls fail instead of
-     * committing alone, unless the task is {@link #propagate propagated} or {@link #local local}.
+     * committing alone, unless the task is {@link #propagate propagated} or {@link #outside outside}.
      */
     public static Runnable guard(Runnable task) {
         Context context = Context.forTask(false);

@@ -75,7 +75,7 @@ public final class ConcordatDataSource implements DataSource {
 
     /**
      * Returns a wrapper that refuses statements which may have lost their transaction: those that are neither in a run,
-     * nor in a request without a transaction, nor in {@link Concordat#local}.
+     * nor in a request without a transaction, nor in {@link Concordat#outside}.
      */
     public ConcordatDataSource withStrict(boolean on) {
         return new ConcordatDataSource(pool, on);
@@ -94,9 +94,9 @@ public final class ConcordatDataSource implements DataSource {
     /** Returns a connection that cannot take part. So this fails in a run, and if the data source is strict. */
     @Override
     public Connection getConnection(String username, String password) throws SQLException {
-        if (!Context.isLocal() && (strict || Context.current() != null)) {
+        if (!Context.isOutside() && (strict || Context.current() != null)) {
             throw new SQLFeatureNotSupportedException("a connection with its own credentials would commit alone;"
-                    + " give that user a pool, or use Concordat.local if its work may commit alone");
+                    + " give that user a pool, or use Concordat.outside if its work may commit alone");
         }
         return pool.dataSource.getConnection(username, password);
     }

@@ -76,7 +76,7 @@ public final class Service {
      * @param method the HTTP method as the caller has sent it, in upper case
      * @param path the path of the URL as it was sent. With a segment "." or "..", a transaction is refused
      * @return null if the request has no transaction, or its route ignores it. Run its handler through {@link
-     *     Concordat#local}
+     *     Concordat#outside}
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         try {

@@ -30,7 +30,7 @@ class ConcordatTest {
     }
 
     @Test
-    void aGuardedTaskMustBePropagatedOrLocal() {
+    void aGuardedTaskMustBePropagatedOrOutside() {
         List<Optional<String>> ids = new ArrayList<>();
         Runnable task = () -> {
             Context.currentRequest();
@@ -39,7 +39,7 @@ class ConcordatTest {
         assertThatThrownBy(Context.call(run, () -> Concordat.guard(task))::run)
                 .isInstanceOf(ConcordatException.NoTransaction.class);
         Context.call(run, () -> Concordat.guard(Concordat.propagate(task))).run();
-        Context.call(run, () -> Concordat.guard(() -> Concordat.local(task::run)))
+        Context.call(run, () -> Concordat.guard(() -> Concordat.outside(task::run)))
                 .run();
         assertThat(ids).containsExactly(Optional.of("id"), Optional.empty());
     }

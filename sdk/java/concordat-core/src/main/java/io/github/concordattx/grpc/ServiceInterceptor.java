@@ -15,7 +15,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.function.Function;
 
-/** Joins the transaction of a call, and runs any other call as local work. */
+/** Joins the transaction of a call, and runs any other call as outside work. */
 final class ServiceInterceptor implements ServerInterceptor {
     private final Service service;
     private final Function<String, Route> routes;
@@ -93,40 +93,40 @@ final class ServiceInterceptor implements ServerInterceptor {
             close(call, required.reply());
             return new ServerCall.Listener<>() {};
         }
-        return new LocalWork<>(Concordat.callLocal(() -> next.startCall(call, headers)));
+        return new OutsideWork<>(Concordat.callOutside(() -> next.startCall(call, headers)));
     }
 
     /** A strict data source must know each event of the call as part of an ordinary request. */
-    private static final class LocalWork<Q> extends ServerCall.Listener<Q> {
+    private static final class OutsideWork<Q> extends ServerCall.Listener<Q> {
         private final ServerCall.Listener<Q> handler;
 
-        LocalWork(ServerCall.Listener<Q> handler) {
+        OutsideWork(ServerCall.Listener<Q> handler) {
             this.handler = handler;
         }
 
         @Override
         public void onMessage(Q message) {
-            Concordat.local(() -> handler.onMessage(message));
+            Concordat.outside(() -> handler.onMessage(message));
         }
 
         @Override
         public void onHalfClose() {
-            Concordat.local(handler::onHalfClose);
+            Concordat.outside(handler::onHalfClose);
         }
 
         @Override
         public void onCancel() {
-            Concordat.local(handler::onCancel);
+            Concordat.outside(handler::onCancel);
         }
 
         @Override
         public void onComplete() {
-            Concordat.local(handler::onComplete);
+            Concordat.outside(handler::onComplete);
         }
 
         @Override
         public void onReady() {
-            Concordat.local(handler::onReady);
+            Concordat.outside(handler::onReady);
         }
     }
 
@@ -197,12 +197,12 @@ final class ServiceInterceptor implements ServerInterceptor {
 
         @Override
         public void onCancel() {
-            Concordat.local(handler::onCancel);
+            Concordat.outside(handler::onCancel);
         }
 
         @Override
         public void onComplete() {
-            Concordat.local(handler::onComplete);
+            Concordat.outside(handler::onComplete);
         }
     }
 }

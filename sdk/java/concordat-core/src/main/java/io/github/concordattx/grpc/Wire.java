@@ -19,7 +19,7 @@ final class Wire {
 
     static final Status STREAM = Status.FAILED_PRECONDITION.withDescription(
             "a stream cannot take part in a transaction; use a unary call, or open it inside"
-                    + " Concordat.local if its work may commit alone");
+                    + " Concordat.outside if its work may commit alone");
 
     /** Protocol Buffers encode it as no bytes, so this adapter needs no library for them. */
     enum Empty {

@@ -42,7 +42,7 @@ public final class ConcordatHttpClient extends HttpClient {
     @Override
     public <T> HttpResponse<T> send(HttpRequest request, BodyHandler<T> body) throws IOException, InterruptedException {
         try (OutgoingCall call = OutgoingCall.begin()) {
-            return call == null ? client.send(local(request), body) : sendInRun(call, request, body);
+            return call == null ? client.send(outside(request), body) : sendInRun(call, request, body);
         } catch (InterruptedIOException e) {
             if (Thread.interrupted()) {
                 throw new InterruptedException(e.getMessage());
@@ -63,7 +63,7 @@ public final class ConcordatHttpClient extends HttpClient {
             HttpRequest request, BodyHandler<T> body, PushPromiseHandler<T> pushes) {
         OutgoingCall call = OutgoingCall.begin();
         if (call == null) {
-            return client.sendAsync(local(request), body, pushes);
+            return client.sendAsync(outside(request), body, pushes);
         }
 
         // The call may wait for its turn and take several requests, so it needs a thread.
@@ -90,7 +90,7 @@ public final class ConcordatHttpClient extends HttpClient {
         return result;
     }
 
-    private static HttpRequest local(HttpRequest request) {
+    private static HttpRequest outside(HttpRequest request) {
         return request.headers().firstValue(OutgoingCall.TRANSACTION).isEmpty()
                 ? request
                 : HttpRequest.newBuilder(request, (name, value) -> !name.equalsIgnoreCase(OutgoingCall.TRANSACTION))

@@ -104,7 +104,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
 
     /** Outer filters may act when the response is committed, for example to save a session. That is outside the run. */
     private static void pass(Action<IOException> output) throws IOException {
-        Concordat.local(output);
+        Concordat.outside(output);
     }
 
     /** Sends the response before the handler has returned. */

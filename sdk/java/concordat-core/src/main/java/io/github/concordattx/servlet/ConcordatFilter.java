@@ -27,7 +27,7 @@ import java.util.function.Function;
 /**
  * Makes an application a service: a request with a verified transaction header takes part in that transaction, if its
  * route does. The filter buffers the response, and prepares the request's work before the first byte is sent. A request
- * without the header runs as {@link Concordat#local local} work. Install the filter after authentication, and {@link
+ * without the header runs in {@link Concordat#outside}. Install the filter after authentication, and {@link
  * #beforeSecurity} before it.
  */
 public final class ConcordatFilter implements Filter {
@@ -148,7 +148,7 @@ public final class ConcordatFilter implements Filter {
                     service.join(routes.apply(request), sentMethod(request), request.getRequestURI(), headers(request));
             if (incoming == null) {
                 HttpServletRequest ordinary = hasTransaction(request) ? new WithoutHeader(request) : request;
-                Concordat.local(() -> chain.doFilter(ordinary, response));
+                Concordat.outside(() -> chain.doFilter(ordinary, response));
             } else {
                 serve(request, new BufferedResponse(response, incoming), chain);
             }

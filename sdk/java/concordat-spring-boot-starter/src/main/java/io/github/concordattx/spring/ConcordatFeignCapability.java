@@ -27,7 +27,7 @@ public final class ConcordatFeignCapability implements Capability {
         return (request, options) -> {
             try (OutgoingCall call = OutgoingCall.begin()) {
                 if (call == null) {
-                    return client.execute(local(request), options);
+                    return client.execute(outside(request), options);
                 }
 
                 String method = request.httpMethod().name();
@@ -68,7 +68,7 @@ public final class ConcordatFeignCapability implements Capability {
         return name -> List.copyOf(response.headers().getOrDefault(name, List.of()));
     }
 
-    private static Request local(Request request) {
+    private static Request outside(Request request) {
         Map<String, Collection<String>> headers = new LinkedHashMap<>(request.headers());
         boolean wasCopied = headers.keySet().removeIf(OutgoingCall.TRANSACTION::equalsIgnoreCase);
         return wasCopied

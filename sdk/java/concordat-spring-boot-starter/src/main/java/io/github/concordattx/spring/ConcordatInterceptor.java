@@ -143,9 +143,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 : execution.execute(request, body);
         ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factories.configured, List.of(join));
 
-        return (ClientHttpRequestFactory) (uri, method) -> Concordat.isActive()
+        return (ClientHttpRequestFactory) (uri, method) -> Concordat.inTransaction()
                 ? inRun.createRequest(uri, method)
-                : new LocalHttpRequest(factories.configured.createRequest(uri, method));
+                : new OutsideHttpRequest(factories.configured.createRequest(uri, method));
     }
 
     private static ClientHttpResponse execute(

@@ -43,7 +43,7 @@ final class FeignThreadCheck implements InvocationHandler {
         if (!methods.containsKey(method)) {
             return unchecked.invoke(proxy, method, args);
         }
-        if (!Concordat.isActive()) {
+        if (!Concordat.inTransaction()) {
             OutgoingCall.begin(); // This begins nothing, but throws in a guarded task, such as an @Async method.
             return unchecked.invoke(proxy, method, args);
         }

@@ -78,14 +78,14 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
                         .anyMatch(excluded::contains);
     }
 
-    /** A Feign client or an HTTP interface sends its request during the method, so that can be local work. */
+    /** A Feign client or an HTTP interface sends its request during the method, so that can be outside work. */
     private static Object excludeInterface(Object bean, String name) {
         Assert.state(
                 Proxy.isProxyClass(bean.getClass()),
                 () -> PROPERTY + " names the bean " + name
                         + ", which is no RestTemplate, RestClient, WebClient, builder"
                         + " of those, Feign client or HTTP interface. If its calls may commit alone, wrap them in"
-                        + " Concordat.local instead");
+                        + " Concordat.outside instead");
 
         ProxyFactory factory = new ProxyFactory(bean);
         factory.addAdvice((MethodInterceptor) call -> {
@@ -94,10 +94,10 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
                             .getAdapter(call.getMethod().getReturnType())
                     != null;
             Assert.state(
-                    !sendsLater || !Concordat.isActive(),
+                    !sendsLater || !Concordat.inTransaction(),
                     () -> PROPERTY + " cannot exclude the asynchronous methods of " + name
                             + ". Exclude the bean of its WebClient instead");
-            return Concordat.callLocal(call::proceed);
+            return Concordat.callOutside(call::proceed);
         });
         return factory.getProxy(bean.getClass().getClassLoader());
     }

@@ -123,7 +123,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
                 : execution.execute(request, body);
         ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factory, List.of(ifTakesPart));
         ClientHttpRequestFactory choice =
-                (uri, method) -> (Concordat.isActive() ? inRun : factory).createRequest(uri, method);
+                (uri, method) -> (Concordat.inTransaction() ? inRun : factory).createRequest(uri, method);
 
         // Applications cast the factory to its class to set timeouts. A proxy keeps that class where it can.
         int modifiers = ClassUtils.getMethod(factory.getClass(), "createRequest", URI.class, HttpMethod.class)
@@ -158,7 +158,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
             if (call.getMethod().getName().equals("mutate")) {
                 return adapt(outsideRun.mutate());
             }
-            return Concordat.isActive()
+            return Concordat.inTransaction()
                     ? AopUtils.invokeJoinpointUsingReflection(inRun, call.getMethod(), call.getArguments())
                     : call.proceed();
         });

@@ -68,7 +68,7 @@ class FeignThreadCheckTest {
     @Test
     void otherCallsAreSent() {
         onAnotherThread.take();
-        transaction.run(() -> Concordat.local(onAnotherThread::take));
+        transaction.run(() -> Concordat.outside(onAnotherThread::take));
         transaction.run(withBreaker(Runnable::run)::take);
         assertThat(sent).hasValue(3);
     }

@@ -247,6 +247,6 @@ class HttpClientBeansTest {
                 .run(context -> assertThat(context).getFailure().hasMessageContaining("no such bean"));
         runner.withBean("mail", Object.class)
                 .withPropertyValues("concordat.excluded-clients=mail")
-                .run(context -> assertThat(context).getFailure().hasMessageContaining("Concordat.local"));
+                .run(context -> assertThat(context).getFailure().hasMessageContaining("Concordat.outside"));
     }
 }

@@ -37,17 +37,17 @@ class RpcTest {
 
     public interface Orders {
         default boolean create() {
-            return Concordat.isActive();
+            return Concordat.inTransaction();
         }
 
         default boolean delete() {
-            return Concordat.isActive();
+            return Concordat.inTransaction();
         }
     }
 
     public interface Maps {
         default boolean find() {
-            return Concordat.isActive();
+            return Concordat.inTransaction();
         }
     }
 

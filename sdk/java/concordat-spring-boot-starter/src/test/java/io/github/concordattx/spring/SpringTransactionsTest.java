@@ -242,13 +242,13 @@ class SpringTransactionsTest {
     }
 
     @Test
-    void aTemplateWithNotSupportedMustBeLocal() {
+    void aTemplateWithNotSupportedMustBeOutside() {
         TransactionTemplate template = new TransactionTemplate(manager);
         template.setPropagationBehavior(TransactionDefinition.PROPAGATION_NOT_SUPPORTED);
         Runnable audit = () -> template.executeWithoutResult(status -> H2.insert(source, "audit"));
 
-        assertThatThrownBy(() -> shop.run(() -> annotated.required(audit))).hasMessageContaining("Concordat.local");
-        decline(() -> annotated.required(() -> Concordat.local(audit::run)));
+        assertThatThrownBy(() -> shop.run(() -> annotated.required(audit))).hasMessageContaining("Concordat.outside");
+        decline(() -> annotated.required(() -> Concordat.outside(audit::run)));
         assertThat(H2.rows(source)).containsExactly("audit");
     }
 
@@ -287,7 +287,7 @@ class SpringTransactionsTest {
         });
         assertThat(cache.getNativeCache()).containsOnlyKeys("kept");
         assertThatThrownBy(() -> shop.run(() -> annotated.required(() -> cache.putIfAbsent("kept", "new"))))
-                .hasMessageContaining("Concordat.local");
+                .hasMessageContaining("Concordat.outside");
     }
 
     @Test

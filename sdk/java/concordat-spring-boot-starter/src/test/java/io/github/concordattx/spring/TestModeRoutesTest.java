@@ -36,9 +36,9 @@ class TestModeRoutesTest {
 
     /** Passes a request through the starter's filters, as MockMvc does. */
     private static String post(ApplicationContext context) throws Exception {
-        Filter outer = filter(context, "concordatLocalWorkFilter");
+        Filter outer = filter(context, "concordatOutsideWorkFilter");
         Filter inner = filter(context, "concordatFilter");
-        FilterChain handler = (req, res) -> res.getWriter().print("active: " + Concordat.isActive());
+        FilterChain handler = (req, res) -> res.getWriter().print("active: " + Concordat.inTransaction());
 
         MockHttpServletRequest request = new MockHttpServletRequest("POST", "/");
         MockHttpServletResponse response = new MockHttpServletResponse();

@@ -56,7 +56,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
             return callInJvm(next, invocation);
         }
         if (Wire.belongsToDubbo(url, invocation) || settings.excluded.contains(Wire.interfaceOf(url))) {
-            return Concordat.callLocal(() -> callWithoutTransaction(next, invocation));
+            return Concordat.callOutside(() -> callWithoutTransaction(next, invocation));
         }
 
         try (OutgoingCall call = OutgoingCall.begin()) {
@@ -66,7 +66,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
 
     /** The provider runs on this thread, and so inside this thread's request and local transactions, like any bean. */
     private static Result callInJvm(Invoker<?> next, Invocation invocation) {
-        if (Concordat.isActive() && next.getUrl().getParameter(Constants.ASYNC_KEY, false)) {
+        if (Concordat.inTransaction() && next.getUrl().getParameter(Constants.ASYNC_KEY, false)) {
             throw refuse(next.getUrl(), invocation, "with async=true, a provider in this JVM runs on another thread");
         }
         return next.invoke(invocation);
@@ -114,7 +114,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
     /** Fails the run too, because a mock or the cluster failsafe may swallow the exception. */
     static RpcException refuse(URL url, Invocation invocation, String reason) {
         String message = Wire.path(url, invocation) + " cannot take part in a transaction: " + reason
-                + ". Make it an ordinary call. If its work may commit alone, wrap the call in Concordat.local";
+                + ". Make it an ordinary call. If its work may commit alone, wrap the call in Concordat.outside";
         Concordat.setRollbackOnly(message);
         return new RpcException(RpcException.BIZ_EXCEPTION, message);
     }

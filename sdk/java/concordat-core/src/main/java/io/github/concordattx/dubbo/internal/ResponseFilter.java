@@ -31,7 +31,7 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         }
         String transaction = invocation.getAttachment(Wire.TRANSACTION);
         if (transaction == null) {
-            return Concordat.callLocal(() -> next.invoke(invocation));
+            return Concordat.callOutside(() -> next.invoke(invocation));
         }
 
         // Dubbo passes a provider's attachments on to its calls. That service would prepare work that nobody commits.
@@ -54,7 +54,7 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
     private String problem(Invocation invocation) {
         if (settings.provider == null) {
             return "this provider takes no part in transactions. Enable Concordat's starter in it, or without Spring call"
-                    + " ConcordatDubbo.serve. If its work may commit alone, wrap the call in Concordat.local";
+                    + " ConcordatDubbo.serve. If its work may commit alone, wrap the call in Concordat.outside";
         }
 
         // An application without the library passes the header on, and this provider's receipts back. Its caller would
@@ -75,7 +75,7 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         }
 
         try {
-            return Concordat.callLocal(() -> next.invoke(invocation));
+            return Concordat.callOutside(() -> next.invoke(invocation));
         } catch (RuntimeException | Error e) {
             call.finish(0);
             throw e;

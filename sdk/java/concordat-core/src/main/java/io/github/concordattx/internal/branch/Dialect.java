@@ -85,7 +85,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             case MYSQL -> new Mysql(connection, pool, state);
             case OTHER ->
                 throw state.refuse(name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
-                        + " @ConcordatTestMode in Spring. If this work may commit alone, wrap it in Concordat.local");
+                        + " @ConcordatTestMode in Spring. If this work may commit alone, wrap it in Concordat.outside");
         };
     }
 

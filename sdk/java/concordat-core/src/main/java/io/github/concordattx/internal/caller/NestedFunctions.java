@@ -16,7 +16,7 @@ public final class NestedFunctions {
         if (options.id() != null && !options.id().equals(request.run.id)) {
             throw request.run.refuse(
                     "a nested transaction joins the run, so it cannot choose the id " + options.id() + ": it could then"
-                            + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.local"
+                            + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.outside"
                             + " if it may commit alone");
         }
         if (options.hold() && !request.sender.tickets.areUsed() && request.run.role != RunState.Role.TEST) {

@@ -179,7 +179,7 @@ public final class Admission {
         return refuse(method + " " + path
                 + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
                 + " (without Spring, in the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc),"
-                + " or call it as local work if it may commit alone");
+                + " or call it as outside work if it may commit alone");
     }
 
     private static boolean ignores(Route route) {

@@ -200,7 +200,7 @@ public final class Call {
         String message = "the response has no valid Concordat-Receipts, so its work may have been committed alone ("
                 + answer.source() + "). Add Concordat"
                 + " to that service, let a cache in front of it pass requests with the header " + SignedHeader.HEADER
-                + ", or wrap the call in Concordat.local if its work may commit alone"
+                + ", or wrap the call in Concordat.outside if its work may commit alone"
                 + " (in Spring, concordat.excluded-clients excludes a whole client)";
         return request.run.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
     }
@@ -266,7 +266,7 @@ public final class Call {
     private record LocalTransport<R>(Transport<R> client) implements Transport<R> {
         @Override
         public Transport.Response<R> send(Message message) throws IOException {
-            return Context.call(Context.LOCAL, () -> client.send(message));
+            return Context.call(Context.OUTSIDE, () -> client.send(message));
         }
 
         @Override

@@ -60,7 +60,7 @@ final class Confirmation {
     private String advice(boolean isSigned) {
         if (!isSigned) {
             return "A gateway, a router or a service without the library has answered. Let the call's error end the"
-                    + " transaction; after a redirect, call the final URL; or wrap the call in Concordat.local if its"
+                    + " transaction; after a redirect, call the final URL; or wrap the call in Concordat.outside if its"
                     + " work may commit alone";
         }
         if (run.holding == Holding.NOT_ASKED) {

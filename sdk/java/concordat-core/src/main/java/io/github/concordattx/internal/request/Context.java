@@ -8,13 +8,13 @@ import java.util.Map;
 /**
  * What a thread works for. A thread outside any run has no context.
  *
- * @param request null for local work
+ * @param request null for outside work
  * @param joined false in a task that the request has handed to an executor without propagating itself
  * @param parents the threads that have propagated the request to this one, each with the
  *     position in its {@link Effects} at which they did
  */
 public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
-    public static final Context LOCAL = new Context(null, false, Map.of());
+    public static final Context OUTSIDE = new Context(null, false, Map.of());
     private static final ThreadLocal<Context> CURRENT = new ThreadLocal<>();
 
     public static Context of(Request request) {
@@ -46,13 +46,13 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
                     "this task runs on another thread, where its work would commit alone. To take part, submit"
                             + " Concordat.propagate(task) and wait for it. Otherwise make it a job, as"
                             + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
-                            + " if it may commit alone, wrap its work in Concordat.local");
+                            + " if it may commit alone, wrap its work in Concordat.outside");
         }
         return context.request;
     }
 
-    public static boolean isLocal() {
-        return LOCAL.equals(CURRENT.get());
+    public static boolean isOutside() {
+        return OUTSIDE.equals(CURRENT.get());
     }
 
     /** Sets the thread's context, and returns the one to restore. */

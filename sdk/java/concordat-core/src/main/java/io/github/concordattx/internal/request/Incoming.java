@@ -225,7 +225,7 @@ public final class Incoming implements Joined {
                 .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
                 .orElseThrow(() -> request.run.refuse(
                         "a service learns the outcome from its database, and this request used none. Move the"
-                                + " callback or the cache update to the caller, or run it at once with Concordat.local"
+                                + " callback or the cache update to the caller, or run it at once in Concordat.outside"
                                 + " if it may survive a rollback"));
     }
 

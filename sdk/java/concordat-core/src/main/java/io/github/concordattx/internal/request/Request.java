@@ -305,7 +305,7 @@ public final class Request {
         OutcomeWatcher.reportRollback(this, callbacks);
     }
 
-    /** Runs the callbacks, as local work. */
+    /** Runs the callbacks, as outside work. */
     public void complete(Outcome outcome) {
         runCallbacks(effects.takeCallbacks(), outcome);
     }
@@ -313,7 +313,7 @@ public final class Request {
     void runCallbacks(List<Consumer<Outcome>> callbacks, Outcome outcome) {
         for (Consumer<Outcome> callback : callbacks) {
             try {
-                Context.run(Context.LOCAL, () -> callback.accept(outcome));
+                Context.run(Context.OUTSIDE, () -> callback.accept(outcome));
             } catch (Exception e) { // Kotlin throws checked exceptions from anywhere.
                 Log.LOG.log(
                         Level.ERROR, "transaction " + run.id + ": a callback failed after the outcome " + outcome, e);

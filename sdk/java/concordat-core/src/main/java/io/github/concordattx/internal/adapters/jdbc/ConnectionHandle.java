@@ -79,7 +79,7 @@ public final class ConnectionHandle implements InvocationHandler {
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
-            if (request == null && !Context.isLocal() && !owner.hasReturnedToCaller()) {
+            if (request == null && !Context.isOutside() && !owner.hasReturnedToCaller()) {
                 return session; // The connection was passed to another thread, or kept after its request.
             }
             handle.leave(session);
@@ -210,11 +210,11 @@ public final class ConnectionHandle implements InvocationHandler {
     }
 
     private void checkUseOutsideRun() {
-        if (strict && !Context.isLocal()) {
+        if (strict && !Context.isOutside()) {
             throw new ConcordatException.NoTransaction(
                     null,
                     "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
-                            + " a task on another thread, or Concordat.local for work that should commit alone");
+                            + " a task on another thread, or Concordat.outside for work that should commit alone");
         }
     }
 }

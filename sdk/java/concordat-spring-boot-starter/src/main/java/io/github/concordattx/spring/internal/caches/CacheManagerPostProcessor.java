@@ -50,7 +50,7 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
         Cache inRun = new TransactionalCache(cache, pending);
         return proxy(cache, (self, method, args) -> {
             pending.repeat(cache);
-            Method operation = Concordat.isActive()
+            Method operation = Concordat.inTransaction()
                     ? ClassUtils.getMethodIfAvailable(Cache.class, method.getName(), method.getParameterTypes())
                     : null;
             if (operation != null) {

@@ -73,7 +73,7 @@ public final class HibernateCaches implements ServiceContributor {
         Map<CachedDomainDataAccess, CachedDomainDataAccess> wrapped = new ConcurrentHashMap<>();
 
         return proxy(region, (method, args, original) -> {
-            if (method.equals("clear") && Concordat.isActive()) {
+            if (method.equals("clear") && Concordat.inTransaction()) {
                 changes.add(OpenChanges.ALL, region::clear);
             }
 
@@ -87,7 +87,7 @@ public final class HibernateCaches implements ServiceContributor {
     /** Wraps the access to the entities, collections or natural ids of one type. */
     private static CachedDomainDataAccess wrapAccess(CachedDomainDataAccess access, OpenChanges changes) {
         return proxy(access, (method, args, original) -> {
-            if (!Concordat.isActive()) {
+            if (!Concordat.inTransaction()) {
                 return switch (method) {
                     case "get" -> changes.contains(args[1]) ? null : original.call();
                     case "contains" -> changes.contains(args[0]) ? false : original.call();
@@ -140,7 +140,7 @@ public final class HibernateCaches implements ServiceContributor {
     private static QueryResultsRegion wrapQueries(QueryResultsRegion region) {
         return proxy(region, (method, args, original) -> {
             boolean usesResults = method.equals("getFromCache") || method.equals("putIntoCache");
-            return usesResults && Concordat.isActive() ? null : original.call();
+            return usesResults && Concordat.inTransaction() ? null : original.call();
         });
     }
 
@@ -152,7 +152,7 @@ public final class HibernateCaches implements ServiceContributor {
             if (method.equals("getFromCache") && tables.contains(args[0])) {
                 return Long.MAX_VALUE;
             }
-            if (method.equals("putIntoCache") && Concordat.isActive()) {
+            if (method.equals("putIntoCache") && Concordat.inTransaction()) {
                 var session = (SharedSessionContractImplementor) args[2];
                 tables.add(args[0], () -> region.putIntoCache(args[0], clock.nextTimestamp(), session));
             }

@@ -50,7 +50,7 @@ public final class MyBatisCaches implements Interceptor {
     /** A lazy mapper brings its cache after the start. So each session of a run checks again. */
     @Override
     public Object plugin(Object target) {
-        if (target instanceof Executor && Concordat.isActive() && hasCache()) {
+        if (target instanceof Executor && Concordat.inTransaction() && hasCache()) {
             Concordat.setRollbackOnly(advice());
             throw new IllegalStateException(advice());
         }

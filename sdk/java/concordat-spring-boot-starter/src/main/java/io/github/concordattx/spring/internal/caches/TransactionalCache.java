@@ -109,7 +109,7 @@ final class TransactionalCache implements Cache {
     public ValueWrapper putIfAbsent(Object key, Object value) {
         if (!mayFill()) {
             String message = "putIfAbsent would publish a value before the commit; if it may survive a rollback, as a"
-                    + " lock may, wrap it in Concordat.local";
+                    + " lock may, wrap it in Concordat.outside";
             Concordat.setRollbackOnly(message);
             throw new IllegalStateException(message);
         }

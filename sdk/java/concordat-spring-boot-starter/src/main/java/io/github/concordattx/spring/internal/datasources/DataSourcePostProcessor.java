@@ -132,7 +132,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
                 return AopUtils.invokeJoinpointUsingReflection(choice.get(), method, call.getArguments());
             }
             Assert.state(
-                    !Concordat.isActive(),
+                    !Concordat.inTransaction(),
                     "This connection would commit alone; call getConnection() without arguments");
             return call.proceed();
         });

@@ -30,7 +30,7 @@ final class DynamicDataSources {
         DynamicDataSources pools = new DynamicDataSources((DynamicRoutingDataSource) source, wrap);
         pools.wrapAll();
         return BeanProxies.intercept(source, "getConnection", call -> {
-            if (Concordat.isActive()) {
+            if (Concordat.inTransaction()) {
                 pools.wrapAll(); // Tenants come and go.
             }
             return call.proceed();

@@ -34,7 +34,7 @@ final class MvcObserver implements HandlerExceptionResolver, ResponseBodyAdvice<
 
     @Override
     public boolean supports(MethodParameter returnType, Class<? extends HttpMessageConverter<?>> converter) {
-        return Concordat.isActive();
+        return Concordat.inTransaction();
     }
 
     @Override

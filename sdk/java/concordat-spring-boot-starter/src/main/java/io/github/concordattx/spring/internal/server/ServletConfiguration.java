@@ -100,16 +100,16 @@ public final class ServletConfiguration {
 
     /** Sessions, authentication and error pages take no part, and a strict data source must not refuse them. */
     @Bean
-    FilterRegistrationBean<Filter> concordatLocalWorkFilter(ListableBeanFactory beans) {
+    FilterRegistrationBean<Filter> concordatOutsideWorkFilter(ListableBeanFactory beans) {
         boolean testMode = TestModeConfiguration.isOn(beans);
         FilterRegistrationBean<Filter> registration = new FilterRegistrationBean<>((request, response, chain) -> {
-            if (testMode && Concordat.isActive()) { // ConcordatFilter must see the run in which MockMvc is called.
+            if (testMode && Concordat.inTransaction()) { // ConcordatFilter must see the run in which MockMvc is called.
                 chain.doFilter(request, response);
                 return;
             }
 
             try {
-                Concordat.local(() -> chain.doFilter(request, response));
+                Concordat.outside(() -> chain.doFilter(request, response));
             } catch (IOException | ServletException | RuntimeException e) {
                 throw e;
             } catch (Exception e) {

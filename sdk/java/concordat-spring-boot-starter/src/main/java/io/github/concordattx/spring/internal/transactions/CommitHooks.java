@@ -113,7 +113,7 @@ final class CommitHooks implements TransactionSynchronization {
             Thread origin = Thread.currentThread();
             AtomicReference<Outcome> learned = new AtomicReference<>();
             Runnable plain = () -> complete(learned.get());
-            Runnable decorated = Concordat.callLocal(() -> decorator.decorate(plain));
+            Runnable decorated = Concordat.callOutside(() -> decorator.decorate(plain));
 
             return outcome -> {
                 learned.set(outcome);

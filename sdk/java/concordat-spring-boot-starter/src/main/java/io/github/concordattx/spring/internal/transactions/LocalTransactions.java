@@ -41,7 +41,7 @@ public final class LocalTransactions implements TransactionExecutionListener {
 
     /** Returns whether code with NOT_SUPPORTED, which may write, has suspended a local transaction of a run. */
     public static boolean isSuspendedInRun() {
-        return Concordat.isActive()
+        return Concordat.inTransaction()
                 && !unfinished().isEmpty()
                 && TransactionSynchronizationManager
                         .isSynchronizationActive() // false while the next transaction begins
@@ -53,21 +53,21 @@ public final class LocalTransactions implements TransactionExecutionListener {
     @Override
     public void beforeBegin(TransactionExecution transaction) {
         boolean mayWriteAlone = suspension != SuspensionMode.JOIN
-                && Concordat.isActive()
+                && Concordat.inTransaction()
                 && !transaction.isNested()
                 && !transaction.isReadOnly();
         if (mayWriteAlone && unfinished().stream().anyMatch(open -> equals(open.manager))) {
             throw Suspension.refuseTemplate("REQUIRES_NEW");
         }
 
-        if (Concordat.isActive()) {
+        if (Concordat.inTransaction()) {
             EARLIER_BROKER_SESSIONS.set(BrokerTransactions.sessions());
         }
     }
 
     @Override
     public void afterBegin(TransactionExecution transaction, Throwable failure) {
-        if (failure != null || !Concordat.isActive()) {
+        if (failure != null || !Concordat.inTransaction()) {
             return;
         }
 

@@ -18,7 +18,7 @@ final class OrdinaryCallback implements TransactionSynchronization {
         this.callback = callback;
     }
 
-    /** Returns false if the thread's transaction is over, or belongs to a run that this code has left as local work. */
+    /** Returns false if the thread's transaction is over, or belongs to a run that this code is outside of. */
     static boolean register(Consumer<Outcome> callback) {
         if (!TransactionSynchronizationManager.isSynchronizationActive()
                 || TransactionSynchronizationManager.getSynchronizations().stream()

@@ -43,7 +43,7 @@ public final class SpringHook implements FrameworkHook {
         }
 
         // The run is a savepoint in the test's transaction. The fixtures belong before it, and its own changes inside.
-        Concordat.local(SpringHook::flush);
+        Concordat.outside(SpringHook::flush);
         T result = function.call();
         flush();
         return result;

@@ -27,13 +27,13 @@ public final class Suspension extends StaticMethodMatcherPointcut {
     /** A transaction manager tells its listeners no propagation, so they see only suspensions of a local transaction. */
     static Advisor advisor(SuspensionMode mode) {
         MethodInterceptor advice = call -> {
-            if (!Concordat.isActive() || mode == SuspensionMode.JOIN) {
+            if (!Concordat.inTransaction() || mode == SuspensionMode.JOIN) {
                 return call.proceed();
             }
             if (mode == SuspensionMode.REFUSE) {
                 throw refuse(call.getMethod().getName() + ", which has REQUIRES_NEW or NOT_SUPPORTED,");
             }
-            return Concordat.callLocal(call::proceed);
+            return Concordat.callOutside(call::proceed);
         };
         DefaultPointcutAdvisor advisor = new DefaultPointcutAdvisor(new Suspension(), advice);
         advisor.setOrder(TransactionAdvice.ORDER);
@@ -59,7 +59,7 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         String message = what + " would commit even if the Concordat transaction rolls back. If it only reads,"
                 + " declare it readOnly. To let all such work take part, set concordat.suspension=join. REQUIRED takes"
                 + " part too, but keeps the outer transaction's database, whatever @DS or another router chooses."
-                + " If the work must commit alone, wrap its call in Concordat.local";
+                + " If the work must commit alone, wrap its call in Concordat.outside";
         Concordat.setRollbackOnly(message);
         return new IllegalTransactionStateException(message);
     }

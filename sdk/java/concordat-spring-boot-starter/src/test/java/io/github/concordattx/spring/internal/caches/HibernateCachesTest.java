@@ -123,7 +123,7 @@ class HibernateCachesTest {
     private void makeUnseen(Change change) {
         entities.runInTransaction(change.work);
         assertThat(read()).isEqualTo(change.result);
-        assertThat(Concordat.callLocal(this::read)).isEqualTo(UNCHANGED);
+        assertThat(Concordat.callOutside(this::read)).isEqualTo(UNCHANGED);
     }
 
     private void rollBack(Runnable work) {

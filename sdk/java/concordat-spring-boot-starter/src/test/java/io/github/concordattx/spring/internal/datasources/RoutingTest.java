@@ -212,7 +212,7 @@ class RoutingTest {
                                 name -> name.equals(OutgoingCall.TRANSACTION) ? header : List.of());
 
                         request.run(() -> {
-                            Concordat.local(() -> H2.insert(router, "local"));
+                            Concordat.outside(() -> H2.insert(router, "local"));
                             assertThatThrownBy(() -> H2.insert(router, "inside"))
                                     .hasStackTraceContaining("H2 cannot take part");
                         });

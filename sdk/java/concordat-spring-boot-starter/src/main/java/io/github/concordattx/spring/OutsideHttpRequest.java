@@ -9,10 +9,10 @@ import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
 
 /** A request outside a run. It removes a copied transaction header and, unlike an interceptor, lets the body stream. */
-final class LocalHttpRequest extends HttpRequestWrapper implements ClientHttpRequest, StreamingHttpOutputMessage {
+final class OutsideHttpRequest extends HttpRequestWrapper implements ClientHttpRequest, StreamingHttpOutputMessage {
     private final ClientHttpRequest request;
 
-    LocalHttpRequest(ClientHttpRequest request) {
+    OutsideHttpRequest(ClientHttpRequest request) {
         super(request);
         this.request = request;
     }
