@@ -38,8 +38,8 @@ func TestReleaseFiles(t *testing.T) {
 	checks := map[string]string{ // a command for the file $f
 		"concordat_VERSION_amd64.deb":               `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN amd64"`,
 		"concordat_VERSION_arm64.deb":               `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN arm64"`,
-		"concordat-PEP440-py3-none-any.whl":         `PYTHONPATH=$f python3 -S -c 'import concordat, importlib.metadata as m; assert m.version("concordat") == "PEP440"'`,
-		"concordat-PEP440.tar.gz":                   `tar -tzf $f concordat-PEP440/src/concordat/__init__.py`,
+		"concordat_tx-PEP440-py3-none-any.whl":      `PYTHONPATH=$f python3 -S -c 'import concordat, importlib.metadata as m; assert m.version("concordat-tx") == "PEP440"'`,
+		"concordat_tx-PEP440.tar.gz":                `tar -tzf $f concordat_tx-PEP440/src/concordat/__init__.py`,
 		"concordat-VERSION.tgz":                     `tar -xzf $f && node -e 'require("./package/dist"); assert.equal(require("./package/package.json").version, "VERSION")'`,
 		"concordat-chart-VERSION.tgz":               `tar -xzOf $f concordat/Chart.yaml | grep -x "version: VERSION"`,
 		"concordat-core-VERSION.jar":                `javap -cp $f io.github.concordattx.Concordat`,
