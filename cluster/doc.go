@@ -30,4 +30,6 @@
 //
 // One defect remains. When a member's address changes, Raft overwrites its record while updateLastAppended reads
 // the id without a lock. The id stays the same, but the race detector reports it.
+//
+// Version 1.8.0 fixes none of these, and needs a go-metrics with which raft-boltdb v2.3.1 does not compile.
 package cluster

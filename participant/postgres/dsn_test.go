@@ -2,14 +2,19 @@ package postgres
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
+	"io"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -63,5 +68,36 @@ func TestPasswordChanges(t *testing.T) {
 				return err
 			})
 		})
+	}
+}
+
+func TestClientCertificateIsPresented(t *testing.T) {
+	dir := auth.Directory(t.TempDir())
+	must(t, dir.Create())
+	file := dir.File(auth.Admin)
+	certificate, err := tls.LoadX509KeyPair(file, file)
+	must(t, err)
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+
+	// The server accepts the SSLRequest, and hangs up after the handshake.
+	handshake := func() error {
+		conn, err := listener.Accept()
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		_, _ = io.ReadFull(conn, make([]byte, 8))
+		_, _ = conn.Write([]byte("S"))
+		return tls.Server(conn, &tls.Config{Certificates: []tls.Certificate{certificate}, ClientAuth: tls.RequireAnyClientCert}).Handshake()
+	}
+	var serving sync.WaitGroup
+	serving.Go(func() { err = handshake() })
+
+	dsn := fmt.Sprintf("postgres://ann@%s/shop?sslmode=require&sslcert=%s&sslkey=%[2]s", listener.Addr(), file)
+	_, openErr := Open(within(t), Options{Name: "a", DSN: dsn})
+	must(t, listener.Close())
+	if serving.Wait(); err != nil {
+		t.Errorf("the server reports %v, and the agent %v", err, openErr)
 	}
 }

@@ -61,8 +61,12 @@ func (s *store) refresh(ctx context.Context, c *pgx.ConnConfig) error {
 	if err != nil {
 		return participant.Transient(errors.New("cannot read a service file or certificate named in the DSN"))
 	}
-	c.User, c.Password = now.User, now.Password
-	c.Host, c.Port, c.TLSConfig, c.Fallbacks = now.Host, now.Port, now.TLSConfig, now.Fallbacks
+
+	// pgx keeps the client certificate in a private field. Replace the whole configuration, except what the store has set.
+	now.Database, now.RuntimeParams, now.ConnectTimeout = c.Database, c.RuntimeParams, c.ConnectTimeout
+	now.DialFunc, now.ValidateConnect, now.OnNotice = c.DialFunc, c.ValidateConnect, c.OnNotice
+	c.Config = now.Config
+
 	if s.options.Password == nil {
 		return nil
 	}
