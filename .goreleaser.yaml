@@ -7,13 +7,19 @@ snapshot:
   version_template: "{{ .Env.VERSION }}"
 
 builds:
-  - main: ./cmd/concordat
+  - &program
+    id: concordat
+    main: ./cmd/concordat
     targets: [linux_amd64, linux_arm64, darwin_arm64]
     # As in the Makefile, so that the tests' build cache is used.
     env: [CGO_ENABLED=0]
     # `concordat version` shows the commit, whatever GOFLAGS the machine has.
     flags: [-trimpath, -buildvcs=true]
     ldflags: ["-s -w -X github.com/concordat-tx/concordat/node.release=v{{ .Version }}"]
+  - <<: *program
+    id: concordat-conform
+    main: ./cmd/concordat-conform
+    binary: concordat-conform
 
 archives:
   - name_template: "concordat_{{ .Version }}_{{ .Os }}_{{ .Arch }}"
@@ -26,6 +32,7 @@ archives:
 
 nfpms:
   - formats: [deb]
+    ids: [concordat]
     file_name_template: "concordat_{{ .Version }}_{{ .Arch }}"
     maintainer: The Concordat authors
     license: Apache-2.0

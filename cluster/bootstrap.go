@@ -278,7 +278,7 @@ func (r *Replica) advice(answers []answer) string {
 	if i := slices.IndexFunc(answers, func(a answer) bool { return a.ClusterID != "" }); i >= 0 {
 		return fmt.Sprintf("%s for a leader of cluster %s, to which node %s belongs; it then joins", waits, answers[i].ClusterID, answers[i].ID)
 	}
-	const join = "add a running member to its --peers, or stop it and run 'concordat cluster join'"
+	const join = "restart it with --peers that list itself and a running member"
 	switch {
 	case len(r.cfg.Peers) == 0:
 		return waits + "; it has no --peers to find its cluster: " + join

@@ -210,7 +210,7 @@ func TestPeersOutOfDate(t *testing.T) {
 		c.stillWait("'concordat cluster replace n1 n", n1) // with the address of n2 or n3
 		wantRefusal(t, n1.replica.Bootstrap(nil), `knows "n1" as a member`)
 		check(t, c.remove(n1, false))
-		c.stillWait("add a running member to its --peers", n1)
+		c.stillWait("--peers that list itself and a running member", n1)
 	})
 }
 

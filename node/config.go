@@ -86,7 +86,7 @@ func DefaultConfig() Config {
 		Config: coordinator.Config{
 			Limits: transactions.Limits{
 				InFlight: 10_000, InFlightBytes: 256 << 20, Active: 3_000, ActiveAtOne: 1_500, Undelivered: 2_000,
-				Branches: fsm.MaxBranches, PayloadBytes: fsm.MaxPayloadBytes, TransactionBytes: fsm.MaxTransactionBytes,
+				Branches: fsm.MaxBranches,
 			},
 			Retention:   Retention{Age: fsm.DefaultRetentionAge, Count: fsm.DefaultRetentionCount, Outcomes: fsm.DefaultRetentionOutcomes},
 			AlertAfter:  30 * time.Second,
@@ -120,9 +120,7 @@ func (c Config) Validate() error {
 		between("--max-active", c.Limits.Active, 1, 1<<20),
 		between("--max-active-at-one", c.Limits.ActiveAtOne, 1, rpc.DefaultMaxStreams-1024),
 		between("--max-undelivered", c.Limits.Undelivered, 1, 1<<20),
-		between("--max-branches", c.Limits.Branches, 1, fsm.MaxBranches),
-		between("--max-payload-bytes", c.Limits.PayloadBytes, 1, fsm.MaxPayloadBytes),
-		between("--max-transaction-bytes", c.Limits.TransactionBytes, 1, fsm.MaxTransactionBytes),
+		between("--max-participants", c.Limits.Branches, 1, fsm.MaxBranches),
 		between("--retention-count", c.Retention.Count, 0, 1<<30),
 		between("--retention-outcomes", c.Retention.Outcomes, 0, 1<<30),
 		between("--retention", c.Retention.Age, 0, 365*24*time.Hour),

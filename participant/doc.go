@@ -1,5 +1,7 @@
 // Package participant lets a Go service take part in transactions that clients submit to a Concordat cluster.
 //
+// This API is unstable: any release may change it (docs/reference/compatibility.md).
+//
 // A transaction has one branch for each participant, with a payload. Your service executes the payload in a local
 // transaction and votes. It keeps its locks until the cluster decides, and then all branches commit or none does.
 //

@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 )
 
-func newBackupCommand(a *app) *cobra.Command {
+func newClusterBackupCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "backup FILE",
 		Short: "Save the cluster's state to a file, without the databases",
@@ -28,12 +28,12 @@ func newBackupCommand(a *app) *cobra.Command {
 backup while transactions run. The command verifies the backup before it creates or
 replaces FILE. If FILE is -, the backup goes to standard output and its summary to standard
 error. A backup does not contain the participants' data: see docs/operate/backup.md. For
-backups of the databases that fit together, use 'concordat dump' or 'concordat point'.
+backups of the databases that fit together, use 'concordat dump' or 'concordat restore-point'.
 
 It needs the credentials of an operator, or of the role backup.`,
-		Example: `  concordat backup monday.backup
-  concordat backup monday.backup --verify
-  concordat backup - --credentials backup-nightly.pem`,
+		Example: `  concordat cluster backup monday.backup
+  concordat cluster backup monday.backup --verify
+  concordat cluster backup - --credentials backup-nightly.pem`,
 		Args: cobra.ExactArgs(1),
 	})
 	a.clientFlags(cmd)
@@ -96,7 +96,7 @@ func (a *app) readBackup(path string) (*fsm.Machine, backup.Summary, error) {
 	return backup.ReadFile(path)
 }
 
-func newRestoreCommand(a *app) *cobra.Command {
+func newClusterRestoreCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "restore FILE --id ID --data-dir DIR",
 		Short: "Create the first node of a cluster from a backup, if only the nodes are lost",
@@ -109,8 +109,8 @@ the new files get the owner of the directory. It refuses a node whose id or cert
 
 The restored cluster calls no participant until that participant registers with it.
 Branches that the backup cannot decide stay prepared for an operator: see docs/operate/backup.md.`,
-		Example: `  concordat restore monday.backup --id n1 --data-dir data/n1
-  concordat restore - --config node-n1.yaml --data-dir data/n1 < monday.backup`,
+		Example: `  concordat cluster restore monday.backup --id n1 --data-dir data/n1
+  concordat cluster restore - --config node-n1.yaml --data-dir data/n1 < monday.backup`,
 		Args: cobra.ExactArgs(1),
 	})
 	id := cmd.Flags().String("id", "", "id of the node")
@@ -134,7 +134,7 @@ Branches that the backup cannot decide stay prepared for an operator: see docs/o
   3. Repeat the revocations and grants that you made after the backup. Revoke the nodes that will not return.
   4. Restart every separate participant with these nodes in --nodes. For each database in the
      nodes' --databases-file, run the 'concordat participants add' that 'concordat doctor' prints.
-  5. Run 'concordat participants census --needs-operator' and 'concordat tx list --state preparing --all',
+  5. Run 'concordat participants prepared --needs-operator' and 'concordat tx list --state preparing --all',
      and decide what they list with 'concordat tx resolve'.`, *dir, sum.Generation+1, *id)), err
 	})
 }

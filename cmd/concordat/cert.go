@@ -239,8 +239,8 @@ A pod in Kubernetes gets further names, as with 'concordat init'.`,
 		}
 		config, err := writeNodeConfig(dir, r, "")
 		if err == nil && config != "" {
-			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the address of a member:\n  concordat cluster join ADDRESS --config %s --data-dir DIR\n",
-				c.Path(), config, r.Hosts[0], filepath.Base(config))
+			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the id and Raft address of a member:\n  concordat server --config %s --data-dir DIR --peers %s=%s,ID=HOST:PORT\n",
+				c.Path(), config, r.Hosts[0], filepath.Base(config), r.Name, net.JoinHostPort(r.Hosts[0], "7101"))
 			fmt.Fprintln(a.stderr, "If the other nodes have a --databases-file, copy it and its password files too, and add that flag.")
 		}
 		return []*auth.Credentials{c}, err

@@ -25,10 +25,11 @@ import (
 func newClusterCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "cluster",
-		Short:   "Create and inspect the cluster, change its members and transfer its leadership",
-		Example: "  concordat cluster status\n  concordat cluster members",
-	}, newClusterBootstrapCommand(a), newClusterStatusCommand(a), newClusterMembersCommand(a), newClusterTransferCommand(a),
-		newClusterJoinCommand(a), newClusterReplaceCommand(a), newClusterRemoveCommand(a), newClusterRecoverCommand(a))
+		Short:   "Create, inspect, reconfigure, back up and restore the cluster",
+		Example: "  concordat cluster status\n  concordat cluster backup monday.backup",
+	}, newClusterBootstrapCommand(a), newClusterStatusCommand(a), newClusterTransferCommand(a),
+		newClusterReplaceCommand(a), newClusterRemoveCommand(a),
+		newClusterBackupCommand(a), newClusterRestoreCommand(a), newClusterRecoverCommand(a))
 }
 
 func newClusterBootstrapCommand(a *app) *cobra.Command {
@@ -139,7 +140,7 @@ the others. If it cannot reach them, as through a forwarded port, it asks that n
 them. LAG is the number of committed log entries that a node has not applied.
 
 PREPARING counts undecided transactions. DECIDED counts decided transactions that some
-participant has not applied yet.
+participant has not applied yet. CONTACT is the time since a node last heard from the leader.
 
 Exit status: 4 if no node responds or no leader is known; 1 if the nodes belong to
 different clusters.`,
@@ -165,7 +166,7 @@ func (s *clusterStatus) text() *text {
 	t := table("NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "PREPARING", "DECIDED", "FINISHED", "NEEDS OPERATOR", "ALERTS")
 	members, idAt := s.members(), map[string]string{}
 	for _, m := range members {
-		idAt[m.RPCAddress] = m.ID
+		idAt[m.GetRpcAddress()] = m.GetId()
 	}
 	for _, n := range s.nodes {
 		switch st := n.Status; {
@@ -179,8 +180,8 @@ func (s *clusterStatus) text() *text {
 		}
 	}
 	for _, m := range members {
-		if m.RPCAddress == "" {
-			t.row(m.ID, "", "address not known")
+		if m.GetRpcAddress() == "" {
+			t.row(m.GetId(), "", "address not known")
 		}
 	}
 	if s.best == nil { // the error of the command says why
@@ -188,6 +189,8 @@ func (s *clusterStatus) text() *text {
 	}
 	t.line("%d unfinished transactions (%d not decided, %d decided and not applied everywhere), %d need an operator, %d alerts",
 		s.unfinished(), s.best.GetPreparing(), s.best.GetDeciding(), s.best.GetNeedsOperator(), s.alerts)
+	addMembers(t, members, s.best.GetClusterVersion())
+
 	if s.leaderUnreachable {
 		t.line("%s is the leader but cannot be reached from here; the other nodes forward requests to it", s.leader)
 	}
@@ -206,86 +209,51 @@ func (s *clusterStatus) text() *text {
 	return t
 }
 
-// member is a row of 'cluster members'. The field comments appear in docs/reference/cli.md.
+// addMembers adds a table of the Raft configuration.
+func addMembers(t *text, members []*member, clusterVersion uint32) {
+	if len(members) == 0 {
+		return
+	}
+	t.line("").header("NODE", "VOTER", "RAFT", "HTTP", "CONTACT", "VERSION")
+	for _, m := range members {
+		contact := when(m.Status != nil, explain.SecondsText(m.Status.GetContactSeconds()))
+		t.row(m.GetId(), yesNo(m.GetVoter()), m.GetRaftAddress(), m.GetHttpAddress(), contact, m.Status.GetVersion())
+	}
+	t.line("cluster version %d", clusterVersion)
+}
+
+// member is what the nodes know about one of them.
 type member struct {
-	ID          string     `json:"id"`
-	Role        string     `json:"role"`  // The role that the node reports; empty if it did not respond.
-	Ready       bool       `json:"ready"` // Whether the node is the leader and accepts transactions.
-	Voter       bool       `json:"voter"`
-	Reachable   bool       `json:"reachable"` // Whether the node responded to this command, directly or through another node.
-	RPCAddress  string     `json:"rpc_address"`
-	RaftAddress string     `json:"raft_address"`
-	HTTPAddress string     `json:"http_address"`
-	Term        uint64     `json:"term,string"`
-	Applied     uint64     `json:"applied_index,string"`
-	Lag         uint64     `json:"lag,string"` // Committed log entries that the node has not applied.
-	Version     string     `json:"version"`
-	MaxVersion  uint32     `json:"max_cluster_version"` // The highest cluster version that the node supports.
-	Contact     float64    `json:"contact_seconds"`     // Time since the node's last contact with the leader.
-	Error       *errorInfo `json:"error,omitempty"`     // Why the node did not respond.
+	*pb.NodeInfo
+	Status *pb.StatusResponse // nil if it did not respond
 }
 
 // members merges the responses of the nodes into a list of members, sorted by id.
 func (s *clusterStatus) members() []*member {
-	byID, errorAt := map[string]*member{}, map[string]*errorInfo{}
+	byID := map[string]*member{}
 	of := func(id string) *member {
-		byID[id] = cmp.Or(byID[id], &member{ID: id})
+		byID[id] = cmp.Or(byID[id], &member{NodeInfo: &pb.NodeInfo{Id: id}})
 		return byID[id]
 	}
-	stranger := func(st *pb.StatusResponse) bool {
-		return st.GetWaiting() != "" || st.GetClusterId() != "" && st.GetClusterId() != s.best.GetClusterId()
-	}
-	nodes := slices.DeleteFunc(slices.Clone(s.nodes), func(n client.NodeStatus) bool { return stranger(n.Status) })
+	nodes := slices.DeleteFunc(slices.Clone(s.nodes), func(n client.NodeStatus) bool {
+		inOtherCluster := n.Status.GetClusterId() != "" && n.Status.GetClusterId() != s.best.GetClusterId()
+		return n.Err != nil || n.Status.GetWaiting() != "" || inOtherCluster
+	})
+
 	for _, n := range nodes {
 		for _, info := range n.Status.GetNodes() {
 			m := of(info.GetId())
 			m.Voter = m.Voter || info.GetVoter()
 			m.RaftAddress = cmp.Or(m.RaftAddress, info.GetRaftAddress())
-			m.RPCAddress = cmp.Or(m.RPCAddress, info.GetRpcAddress())
-			m.HTTPAddress = cmp.Or(m.HTTPAddress, info.GetHttpAddress())
+			m.RpcAddress = cmp.Or(m.RpcAddress, info.GetRpcAddress())
+			m.HttpAddress = cmp.Or(m.HttpAddress, info.GetHttpAddress())
 		}
 	}
 	for _, n := range nodes {
-		if n.Err != nil {
-			errorAt[n.Address] = errorInfoOf(n.Err)
-			continue
-		}
-		st, m := n.Status, of(n.Status.GetNode())
-		m.Reachable, m.Role, m.Ready, m.Term = true, st.GetRole(), st.GetReady(), st.GetTerm()
-		m.Applied, m.Lag = st.GetAppliedIndex(), s.lag(st)
-		m.Version, m.MaxVersion, m.Contact = st.GetVersion(), st.GetMaxClusterVersion(), st.GetContactSeconds()
-		m.RPCAddress = cmp.Or(m.RPCAddress, n.Address)
+		m := of(n.Status.GetNode())
+		m.Status, m.RpcAddress = n.Status, cmp.Or(m.RpcAddress, n.Address)
 	}
-	for _, m := range byID {
-		if !m.Reachable {
-			m.Error = errorAt[m.RPCAddress]
-		}
-	}
-	return slices.SortedFunc(maps.Values(byID), func(a, b *member) int { return cmp.Compare(a.ID, b.ID) })
-}
-
-func newClusterMembersCommand(a *app) *cobra.Command {
-	return a.query(&cobra.Command{
-		Use:   "members",
-		Short: "List the nodes with their roles, addresses and replication lag",
-		Long: `List every node of the cluster with its role and advertised addresses. LAG is the
-number of committed log entries that the node has not applied, CONTACT the time since
-it last heard from the leader. Exit status: 4 if no node responds.`,
-		Example: `  concordat cluster members
-  concordat cluster members -o jsonl`,
-	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
-		s, err := newClusterStatus(c.StatusAll(ctx))
-		members := s.members()
-		t := table("ID", "ROLE", "VOTER", "REACHABLE", "RPC", "RAFT", "HTTP", "APPLIED", "LAG", "CONTACT", "VERSION")
-		for _, m := range members {
-			cells := []any{m.ID, m.Role, yesNo(m.Voter), yesNo(m.Reachable), m.RPCAddress, m.RaftAddress, m.HTTPAddress}
-			if m.Reachable {
-				cells = append(cells, m.Applied, m.Lag, explain.SecondsText(m.Contact), m.Version)
-			}
-			t.row(cells...)
-		}
-		return showList("members", members, t.line("cluster version %d", s.best.GetClusterVersion())), err
-	})
+	return slices.SortedFunc(maps.Values(byID), func(a, b *member) int { return cmp.Compare(a.GetId(), b.GetId()) })
 }
 
 func newClusterTransferCommand(a *app) *cobra.Command {
@@ -334,7 +302,7 @@ lost, see 'concordat cluster recover'.`,
 			}
 			id := args[0]
 			if !slices.ContainsFunc(s.best.GetNodes(), func(n *pb.NodeInfo) bool { return n.GetId() == id }) {
-				return nil, rpc.Errorf(rpc.ReasonNotFound, "%q is not a member: see 'concordat cluster members'", id)
+				return nil, rpc.Errorf(rpc.ReasonNotFound, "%q is not a member: see 'concordat cluster status'", id)
 			}
 			resp, err := c.RemoveMember(ctx, &pb.RemoveMemberRequest{Node: id, Force: *force, JoinedBefore: s.best.GetLastIndex() + 1})
 			if resp.GetPending() {
@@ -394,7 +362,7 @@ the directory. It refuses a node whose certificate (--credentials) the log has r
 			return err
 		}
 		_, err = fmt.Fprintf(a.stdout, "\n%s is now the only member of generation %d. Start it as before, and the other nodes once it leads.\n"+
-			"Then 'concordat participants census --needs-operator' and 'concordat tx list --state preparing --all' list what you must decide.\n", stored.NodeID, stored.Machine.Generation())
+			"Then 'concordat participants prepared --needs-operator' and 'concordat tx list --state preparing --all' list what you must decide.\n", stored.NodeID, stored.Machine.Generation())
 		return err
 	}
 	return cmd

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
@@ -246,7 +247,7 @@ func (a *app) warnOfUnknownVariables(cmd *cobra.Command) {
 		if !strings.HasPrefix(name, variablePrefix) || slices.Contains(known, name) || name == localcluster.ExitWithEnv || serviceVariable.MatchString(pair) {
 			continue
 		}
-		warning := fmt.Sprintf("the variable %s is unknown and has no effect; the nearest known one is %s", printable(name), nearest(name, known))
+		warning := fmt.Sprintf("the variable %s is unknown and has no effect; the nearest known one is %s", explain.Printable(name), nearest(name, known))
 		if log, err := a.logger("warn"); err == nil && isDaemon(cmd) {
 			log.Warn(warning)
 		} else {
@@ -284,7 +285,7 @@ func newConfigCommand(a *app) *cobra.Command {
 CONCORDAT_DATA_DIR, the key data-dir in the YAML file of --config (or CONCORDAT_CONFIG),
 the default. The flags of 'server' and 'agent' are settings, except one-time actions.
 Of the other commands, only the flags that say how to reach the cluster are settings,
---id and --data-dir of 'restore' and 'cluster recover', and --otlp-endpoint of 'dev'.
+--id and --data-dir of the commands that restore or recover a node, and --otlp-endpoint of 'dev'.
 
 Applications read CONCORDAT_CREDENTIALS too. To give only the commands other credentials,
 set CONCORDAT_OPERATOR_CREDENTIALS: clients of the cluster, such as 'tx list', prefer it.`,

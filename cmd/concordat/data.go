@@ -55,9 +55,9 @@ the read.`,
 	})
 }
 
-func newParticipantsCensusCommand(a *app) *cobra.Command {
+func newParticipantsPreparedCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "census [NAME…]",
+		Use:   "prepared [NAME…]",
 		Short: "List the participants' prepared branches, and which of them need an operator",
 		Long: `List all prepared branches of the participants, and the transactions that other programs
 have prepared in their databases. A prepared transaction holds locks, counts towards the
@@ -71,9 +71,9 @@ OWNER is:
   FOREIGN            another program; Concordat never touches the transaction
 
 Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
-		Example: `  concordat participants census
-  concordat participants census --needs-operator
-  concordat participants census payments -o json`,
+		Example: `  concordat participants prepared
+  concordat participants prepared --needs-operator
+  concordat participants prepared payments -o json`,
 		Args: cobra.ArbitraryArgs,
 	}
 	onlyWaiting := cmd.Flags().Bool("needs-operator", false, "list only the branches that wait for 'concordat tx resolve'")
@@ -102,7 +102,7 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 			}
 			items = append(items, item)
 		}
-		out := showList("censuses", items, censusText(list, *onlyWaiting).lines("%s", summaries...))
+		out := showList("participants", items, censusText(list, *onlyWaiting).lines("%s", summaries...))
 		out.err = failure
 		return out, nil
 	})

@@ -109,7 +109,7 @@ func TestEveryCommandHasAScript(t *testing.T) {
 		t.Fatalf("no scripts: %v", err)
 	}
 	scripts := []byte("exec concordat demo\nexec concordat dev check-rollback\n") // test/e2e runs them
-	scripts = append(scripts, "exec concordat point restore\n"...)                // test/failover does, after real recoveries
+	scripts = append(scripts, "exec concordat restore-point restore\n"...)        // test/failover does, after real recoveries
 	for _, name := range files {
 		text, err := os.ReadFile(name)
 		if err != nil {
@@ -138,16 +138,15 @@ func TestEveryCommandHasAScript(t *testing.T) {
 
 // badUsage maps invalid command lines to a pattern that their error must match.
 var badUsage = map[string]string{
-	"frobnicate":                `no command "frobnicate"`,
-	"version x":                 "unknown command",
-	"version -o xml":            "table, json or jsonl",
-	"alerts show":               `no command "show"`,
-	"alerts list now":           "unknown command",
-	"cluster destroy":           `no command "destroy"`,
-	"cluster members now":       "unknown command",
-	"cluster members --nodes x": `--nodes \(or CONCORDAT_NODES\)`,
-	"cluster transfer n1 n2":    "accepts at most 1 arg",
-	"demo now":                  "unknown command",
+	"frobnicate":               `no command "frobnicate"`,
+	"version x":                "unknown command",
+	"version -o xml":           "table, json or jsonl",
+	"alerts show":              `no command "show"`,
+	"alerts list now":          "unknown command",
+	"cluster destroy":          `no command "destroy"`,
+	"cluster status --nodes x": `--nodes \(or CONCORDAT_NODES\)`,
+	"cluster transfer n1 n2":   "accepts at most 1 arg",
+	"demo now":                 "unknown command",
 	"dev --postgres postgres://ann:pass@h/d?a=b": "--postgres: must be NAME=DSN",
 	"dev --mysql a":                          "--mysql: must be NAME=DSN",
 	"dev --kv a=b":                           "--kv: must be a name",
@@ -194,16 +193,12 @@ var badUsage = map[string]string{
 	"tx watch --until-finished":  "--until-finished",
 	"tx watch a --timeout -1s":   "--timeout",
 
-	"participants add a":                                 "--endpoint",
-	"participants remove a --wait -1s":                   "--wait",
-	"participants remove a --yes":                        "--yes",
-	"participants remove a --give-up":                    "--yes",
-	"participants lost-commits":                          "accepts 1 arg",
-	"participants accept-instance":                       "accepts 1 arg",
-	"participants conform":                               "--endpoint",
-	"participants conform --endpoint a:1 --run '('":      "--run",
-	"participants conform --endpoint a:1 --payload none": "--payload",
-	"participants conform --endpoint a:1 ./mine":         "goes after --",
+	"participants add a":               "--endpoint",
+	"participants remove a --wait -1s": "--wait",
+	"participants remove a --yes":      "--yes",
+	"participants remove a --give-up":  "--yes",
+	"participants lost-commits":        "accepts 1 arg",
+	"participants accept-instance":     "accepts 1 arg",
 
 	"server":                     "--id",
 	"server --id a":              "--data-dir",
@@ -265,8 +260,8 @@ func TestServerChecksItsFlags(t *testing.T) {
 			"--listen", "127.0.0.1:0", "--raft-listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"}, flags...)...)
 	}
 	for _, flag := range []string{
-		"--max-in-flight=0", "--max-in-flight-bytes=1", "--max-undelivered=-1", "--max-branches=65", "--max-payload-bytes=100000000",
-		"--max-transaction-bytes=0", "--retention=-1s", "--retention-count=-1", "--alert-after=0s", "--disk-reserve=2",
+		"--max-in-flight=0", "--max-in-flight-bytes=1", "--max-undelivered=-1", "--max-participants=65",
+		"--retention=-1s", "--retention-count=-1", "--alert-after=0s", "--disk-reserve=2",
 	} {
 		t.Run(flag, func(t *testing.T) { server(t, flag).want(t, exitUsage) })
 	}

@@ -94,7 +94,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 	section("Inspect and troubleshoot", newTxCommand(a), newUICommand(a), newDoctorCommand(a), newAlertsCommand(a))
 	section("Set up and run", newInitCommand(a), newServerCommand(a), newAgentCommand(a), newDatabaseCommand(a), newConfigCommand(a))
 	section("Operate", newClusterCommand(a), newParticipantsCommand(a))
-	section("Back up and restore", newBackupCommand(a), newRestoreCommand(a), newDumpCommand(a), newPointCommand(a))
+	section("Back up the databases", newDumpCommand(a), newRestorePointCommand(a))
 	section("Control access", newCertCommand(a), newAccessCommand(a), newTokenCommand(a), newAuditCommand(a))
 	group(root, newVersionCommand(a))
 

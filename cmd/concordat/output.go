@@ -10,12 +10,12 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
-	"unicode"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 )
@@ -124,7 +124,7 @@ func errorInfoOf(err error) *errorInfo {
 	return &errorInfo{e.Reason, e.Message}
 }
 
-// text collects lines and table rows for a terminal. It applies printable to all strings that it is given, except
+// text collects lines and table rows for a terminal. It applies explain.Printable to all strings that it is given, except
 // formats. Consecutive rows are aligned.
 type text struct {
 	content strings.Builder
@@ -140,7 +140,7 @@ func table(names ...any) *text { return new(text).header(names...) }
 func (t *text) line(format string, args ...any) *text {
 	for i, arg := range args {
 		if s, ok := arg.(string); ok {
-			args[i] = printable(s)
+			args[i] = explain.Printable(s)
 		}
 	}
 	fmt.Fprintf(&t.content, format+"\n", args...)
@@ -167,7 +167,7 @@ func (t *text) header(names ...any) *text {
 func (t *text) row(cells ...any) {
 	texts := slices.Repeat([]string{"-"}, max(t.columns, len(cells)))
 	for i, cell := range cells {
-		texts[i] = dash(printable(fmt.Sprint(cell)))
+		texts[i] = dash(explain.Printable(fmt.Sprint(cell)))
 	}
 	t.content.WriteString(strings.Join(texts, "\t") + "\n")
 }
@@ -178,17 +178,6 @@ func (t *text) String() string {
 	fmt.Fprint(w, t.content.String())
 	_ = w.Flush() // writing to a Builder cannot fail
 	return b.String()
-}
-
-// printable makes untrusted text safe for a terminal. It replaces control characters, line separators and
-// bidirectional marks with spaces.
-func printable(s string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
-			return ' '
-		}
-		return r
-	}, s)
 }
 
 func dash(s string) string { return cmp.Or(s, "-") }

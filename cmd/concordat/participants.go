@@ -35,7 +35,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 		Example: `  concordat participants list
   concordat participants add seats --endpoint 127.0.0.1:7301`,
 	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a), newParticipantsAcknowledgeCommand(a),
-		newParticipantsCensusCommand(a), newParticipantsLostCommitsCommand(a), newParticipantsAcceptInstanceCommand(a), newParticipantsConformCommand(a))
+		newParticipantsPreparedCommand(a), newParticipantsLostCommitsCommand(a), newParticipantsAcceptInstanceCommand(a))
 }
 
 func newParticipantsListCommand(a *app) *cobra.Command {

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
@@ -24,16 +25,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-func newPointCommand(a *app) *cobra.Command {
+func newRestorePointCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
-		Use:   "point",
+		Use:   "restore-point",
 		Short: "Create a restore point for the physical backups of all databases, or return to one",
-		Example: `  concordat point create points/0612.json
-  concordat point restore points/0612.json --config node-n1.yaml --data-dir data/n1`,
-	}, newPointCreateCommand(a), newPointRestoreCommand(a))
+		Example: `  concordat restore-point create points/0612.json
+  concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1`,
+	}, newRestorePointCreateCommand(a), newRestorePointRestoreCommand(a))
 }
 
-func newPointCreateCommand(a *app) *cobra.Command {
+func newRestorePointCreateCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "create FILE",
 		Short: "Save a recovery target for each database, all of one moment",
@@ -46,8 +47,8 @@ is small. If FILE is -, the point goes to standard output and its summary to sta
 
 It needs the credentials of an operator, or of the role backup with the grant --pause.
 See docs/operate/consistent-backups.md.`,
-		Example: `  concordat point create points/0612.json --credentials backup-points.pem
-  concordat point create points/0612.json --exclude mailer`,
+		Example: `  concordat restore-point create points/0612.json --credentials backup-points.pem
+  concordat restore-point create points/0612.json --exclude mailer`,
 		Args: cobra.ExactArgs(1),
 	})
 	req, limit := &pb.CreatePointRequest{}, pauseLimitFlag(cmd)
@@ -93,7 +94,7 @@ func targetsText(point *pb.RestorePoint) *text {
 func parsePoint(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
 	point := &pb.RestorePoint{}
 	if protojson.Unmarshal(file, point) != nil || point.GetStamp() == "" || len(point.GetTargets()) == 0 {
-		return nil, nil, errors.New("not a file of 'concordat point create'; for one of 'concordat backup', use 'concordat restore'")
+		return nil, nil, errors.New("not a file of 'concordat restore-point create'; for one of 'concordat cluster backup', use 'concordat cluster restore'")
 	}
 	state, _, err := backup.Read(bytes.NewReader(point.GetCluster()))
 	if err != nil {
@@ -109,13 +110,13 @@ func parsePoint(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
 	return point, state, nil
 }
 
-// pointRestore is one run of the command point restore.
+// pointRestore is one run of 'restore-point restore'.
 type pointRestore struct {
 	*app
 	id, dir, databasesFile string
 }
 
-func newPointRestoreCommand(a *app) *cobra.Command {
+func newRestorePointRestoreCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "restore FILE --databases-file FILE --id ID --data-dir DIR",
 		Short: "Return the recovered databases and the cluster to a restore point",
@@ -127,8 +128,8 @@ an empty data directory. Start that node, and the others with empty data directo
 Run it for one node only. --config takes the node's file, with its --databases-file. The
 agent's user suffices. FILE may be - for standard input. If the command is interrupted,
 repeat it for the same node. See docs/operate/consistent-backups.md.`,
-		Example: `  concordat point restore points/0612.json --config node-n1.yaml --data-dir data/n1
-  concordat point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
+		Example: `  concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1
+  concordat restore-point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
 		Args: cobra.ExactArgs(1),
 	})
 	r := &pointRestore{app: a}
@@ -158,7 +159,7 @@ repeat it for the same node. See docs/operate/consistent-backups.md.`,
   1. Start %s with 'concordat server', then the other nodes with empty data directories, and any separate agents.
   2. Repeat the revocations and grants that you made after the point. Revoke the nodes that will not return.
   3. Start the applications.`, r.dir, timeText(point.GetCreatedAt()), r.id)
-		return show(point, t.lines("The point does not cover %s: attach each as after 'concordat restore', and repair its data.", strings.Join(point.GetExcluded(), ", "))), nil
+		return show(point, t.lines("The point does not cover %s: attach each as after 'concordat cluster restore', and repair its data.", strings.Join(point.GetExcluded(), ", "))), nil
 	})
 }
 
@@ -196,7 +197,7 @@ func (r *pointRestore) run(ctx context.Context, point *pb.RestorePoint, state *f
 			defer admin.Close()
 			returns[name], err = schema.CheckPoint(ctx, admin, name, point.GetStamp(), r.id)
 		}
-		problems = append(problems, prefixed(fmt.Sprintf("%s (target %s)", name, printable(target.GetPosition())), err))
+		problems = append(problems, prefixed(fmt.Sprintf("%s (target %s)", name, explain.Printable(target.GetPosition())), err))
 	}
 	if err := errors.Join(problems...); err != nil {
 		return fmt.Errorf("nothing was changed:\n%w", err)

@@ -152,7 +152,7 @@ func (g *flagGroup) about() string {
 func sharedFlags(commands []*cobra.Command) []*flagGroup {
 	groups := []*flagGroup{
 		{title: "Common flags"},
-		{title: "Flags of nodes", members: []string{"server", "cluster join", "cluster replace"}},
+		{title: "Flags of nodes", members: []string{"server", "cluster replace"}},
 		{title: "Flags of agents", members: []string{"agent postgres", "agent mysql", "agent kv", "agent http"}},
 	}
 	for _, g := range groups {

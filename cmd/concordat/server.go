@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
@@ -48,25 +49,13 @@ user's configuration directory. For several machines, see 'concordat init'.
 	})
 }
 
-func newClusterJoinCommand(a *app) *cobra.Command {
-	return a.nodeCommand(&cobra.Command{
-		Use:   "join ADDRESS --id ID --data-dir DIR --raft-listen host:port",
-		Short: "Run a new node and add it to a cluster",
-		Long: `Add this node to a cluster and run it, with the flags of 'concordat server'. ADDRESS is
-the gRPC address of any member. The node is a learner until it has caught up, and then
-votes. To restart it, use the same command or 'concordat server'.`,
-		Example: `  concordat cluster join 127.0.0.1:7001 --id n4 --data-dir data/n4 \
-      --listen 127.0.0.1:7004 --raft-listen 127.0.0.1:7104 --http-listen 127.0.0.1:7204`,
-		Args: cobra.ExactArgs(1),
-	})
-}
-
 func newClusterReplaceCommand(a *app) *cobra.Command {
 	return a.nodeCommand(&cobra.Command{
 		Use:   "replace NODE ADDRESS --id ID --data-dir DIR --raft-listen host:port",
 		Short: "Run a new node in the place of a member",
-		Long: `Like 'concordat cluster join', but also remove the member NODE. To restart the new node,
-use 'concordat server'; it completes an interrupted replacement.
+		Long: `Run a new node, with the flags of 'concordat server', and remove the member NODE. ADDRESS
+is the gRPC address of any other member. To restart the new node, use 'concordat server',
+which also completes an interrupted replacement.
 
 If --id is NODE, the old process must be stopped. Use this when its data is lost, damaged
 or outdated. Existing data moves to a subdirectory previous-TIME of --data-dir. The
@@ -79,7 +68,7 @@ With another --id, NODE is removed and revoked as soon as the new node votes, an
 	})
 }
 
-// nodeCommand makes cmd run a node, and returns it. Its arguments, if any, are [NODE] ADDRESS: the member to
+// nodeCommand makes cmd run a node, and returns it. Its arguments, if any, are NODE and ADDRESS: the member to
 // replace, and a member through which to join.
 func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	f := &serverFlags{cfg: node.DefaultConfig()}
@@ -90,7 +79,7 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	cmd.PreRunE = func(_ *cobra.Command, args []string) error {
 		log, err := a.logger(a.logLevel)
 		if err == nil && len(args) > 0 {
-			err = rpc.CheckAddress("ADDRESS", args[len(args)-1])
+			err = rpc.CheckAddress("ADDRESS", args[1])
 		}
 		if err := cmp.Or(err, f.complete()); err != nil {
 			return usageError(err)
@@ -138,9 +127,7 @@ func (f *serverFlags) define(flags *pflag.FlagSet) {
 	flags.IntVar(&l.Active, "max-active", l.Active, "maximum number of unfinished transactions, excluding those that wait for an unreachable participant")
 	flags.IntVar(&l.ActiveAtOne, "max-active-at-one", l.ActiveAtOne, "maximum number of unfinished transactions per participant, excluding those that wait for an unreachable participant")
 	flags.IntVar(&l.Undelivered, "max-undelivered", l.Undelivered, "number of undelivered decisions for a participant at which its new transactions are rejected")
-	flags.IntVar(&l.Branches, "max-branches", l.Branches, "maximum number of branches per transaction")
-	flags.IntVar(&l.PayloadBytes, "max-payload-bytes", l.PayloadBytes, "maximum payload of a branch, in bytes")
-	flags.IntVar(&l.TransactionBytes, "max-transaction-bytes", l.TransactionBytes, "maximum total payload of a transaction, in bytes")
+	flags.IntVar(&l.Branches, "max-participants", l.Branches, "maximum number of participants per transaction; each branch counts as one")
 	flags.DurationVar(&cfg.Retention.Age, "retention", cfg.Retention.Age, "how long the id of a finished transaction is recognized, so that a repeated submit does not run again")
 	flags.IntVar(&cfg.Retention.Count, "retention-count", cfg.Retention.Count, "maximum number of finished transactions to retain with full details")
 	flags.IntVar(&cfg.Retention.Outcomes, "retention-outcomes", cfg.Retention.Outcomes, "maximum number of finished transactions to retain beyond --retention-count, as id and outcome only (38 bytes each)")
@@ -209,8 +196,7 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	relaxTimers()
 	ctx, cfg, member := cmd.Context(), f.cfg, ""
 	if len(args) > 0 {
-		member = args[len(args)-1]
-		cfg.Replaces = optionalArg(args[:len(args)-1])
+		cfg.Replaces, member = args[0], args[1]
 	}
 	stopTracing, err := exportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
 	if err != nil {
@@ -295,7 +281,7 @@ func (a *app) replaceAdvice(cmd *cobra.Command, id, member string, err error) st
 	if member == "" {
 		intro, member = "Otherwise, run this in place of the node's command, with the gRPC address of another member:", "ADDRESS"
 	}
-	words := []string{"concordat cluster replace", id, shellQuote(printable(member))}
+	words := []string{"concordat cluster replace", id, shellQuote(explain.Printable(member))}
 	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line
 		words = append(words, "--"+f.Name+"="+shellQuote(flagValue(f)))
 	})
@@ -325,7 +311,7 @@ func shellQuote(word string) string {
 // becomeDaemon prepares this process to run a node or a participant.
 func becomeDaemon() {
 	tuneGC()
-	localcluster.ExitWithParent() // if the demo or 'participants conform' has started it
+	localcluster.ExitWithParent() // if the demo or concordat-conform has started it
 }
 
 // daemonFlags adds the flags for logs and alerts, which nodes and participants share.

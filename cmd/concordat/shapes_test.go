@@ -24,7 +24,6 @@ import (
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/internal/explain"
-	"github.com/concordat-tx/concordat/participant/conformance/suite"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -58,27 +57,25 @@ var outputs = map[string]outputShape{
 	"tx retry":                 {"Retried", ""},
 	"cluster status":           {"Cluster", "Node"},
 	"cluster bootstrap":        {"Bootstrapped", ""},
-	"cluster members":          {"Members", "Member"},
 	"cluster transfer":         {"Transferred", ""},
 	"participants list":        {"Participants", "Participant"},
 	"participants add":         {"Participant", ""},
 	"participants acknowledge": {"Participant", ""},
 	"participants remove":      {"Participant", ""},
 	"config print":             {"Settings", "Setting"},
-	"backup":                   {"Backup", ""},
-	"restore":                  {"Backup", ""},
+	"cluster backup":           {"Backup", ""},
+	"cluster restore":          {"Backup", ""},
 	"dump":                     {"Dump", ""},
-	"point create":             {"RestorePoint", ""},
-	"point restore":            {"RestorePoint", ""},
+	"restore-point create":     {"RestorePoint", ""},
+	"restore-point restore":    {"RestorePoint", ""},
 	"kv get":                   {"Items", "Item"},
 	"version":                  {"Version", ""},
 	"alerts list":              {"Alerts", "Alert"},
 
-	"participants conform": {"ConformReport", ""},
-	"participants census":  {"Censuses", "Census"},
-	"dev":                  {"Dev", ""},
-	"dev check-rollback":   {"RollbackCheck", ""},
-	"doctor":               {"Findings", "Finding"},
+	"participants prepared": {"PreparedLists", "PreparedList"},
+	"dev":                   {"Dev", ""},
+	"dev check-rollback":    {"RollbackCheck", ""},
+	"doctor":                {"Findings", "Finding"},
 
 	"access list":      {"Policy", ""},
 	"access grant":     {"Grant", ""},
@@ -162,15 +159,13 @@ var shapes = sync.OnceValue(func() []shape {
 		{"Status", "The status that a node reports.", &pb.StatusResponse{}},
 		{"NodeInfo", "A member of the cluster, as known to the reporting node.", &pb.NodeInfo{}},
 		{"Error", "The error of a failed request.", &errorInfo{}},
-		{"Members", "Every node that the cluster knows of.", []field{{"members", "list of Member", ""}}},
-		{"Member", "One node.", &member{}},
 		{"Bootstrapped", "A new cluster.", &pb.BootstrapResponse{}},
 		{"Transferred", "The result of a leadership transfer.", &pb.TransferLeadershipResponse{}},
 		{"Participants", "The registry.", []field{{"participants", "list of Participant", ""}}},
 		{"Participant", "One participant.", &pb.ParticipantInfo{}},
 		{"EndpointState", "The result of the leader's last check of an endpoint.", &pb.EndpointState{}},
-		{"Censuses", "The prepared transactions in the participants' databases.", []field{{"censuses", "list of Census", ""}}},
-		{"Census", "The prepared transactions in one participant's database.", []field{
+		{"PreparedLists", "The prepared transactions in the participants' databases.", []field{{"participants", "list of PreparedList", ""}}},
+		{"PreparedList", "The prepared transactions in one participant's database.", []field{
 			{"participant", "string", ""},
 			{"capacity", "number", "How many prepared transactions the database can hold; 0 if unlimited."},
 			{"horizon", "string", "The cleanup that the oldest prepared transaction holds back; empty if none."},
@@ -204,7 +199,6 @@ var shapes = sync.OnceValue(func() []shape {
 		}},
 		{"Alerts", "The active alerts.", &pb.ListAlertsResponse{}},
 		{"Alert", "A problem that needs attention.", &pb.Alert{}},
-		{"ConformReport", "The results of a conformance test.", &suite.Report{}},
 	}
 	for _, s := range all {
 		d.names[reflect.TypeOf(s.value).Elem()] = s.name

@@ -106,7 +106,7 @@ func checkOperations(ctx context.Context, c *client.Client, req *pb.SubmitReques
 }
 
 func abortError(txn *pb.TransactionResponse) error {
-	return statusError{fmt.Errorf("transaction %s aborted: %s", printable(txn.GetId()), printable(explain.ReasonText(txn.GetReason()))), exitAborted}
+	return statusError{fmt.Errorf("transaction %s aborted: %s", explain.Printable(txn.GetId()), explain.Printable(explain.ReasonText(txn.GetReason()))), exitAborted}
 }
 
 // request builds the request from the flags, which override the fields of --file.

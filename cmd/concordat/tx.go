@@ -91,7 +91,7 @@ needs_operator and split. The cluster keeps the evidence until then.
 
 With --commit or --abort, replace a decision that the cluster has lost or forgotten, and
 settle the transaction's prepared branches at all participants. 'concordat participants
-census --needs-operator' lists them. Commit a transaction if its client was told COMMIT or
+prepared --needs-operator' lists them. Commit a transaction if its client was told COMMIT or
 the data of any participant show its effects. The decision is final. If a participant does
 not answer, repeat the command when it is back.
 

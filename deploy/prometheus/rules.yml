@@ -159,7 +159,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} no longer knows the decisions of prepared branches.
           description: They keep their locks until an operator decides them.
-          action: Run 'concordat alerts list' for the cause and 'concordat participants census --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
+          action: Run 'concordat alerts list' for the cause and 'concordat participants prepared --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
       - alert: concordat_split
         expr: max by (cluster) (concordat_alerts{kind="split"}) > 0
@@ -349,7 +349,7 @@ groups:
         annotations:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} reaches no node.
           description: It refuses all transactions.
-          action: Restart it with the addresses from 'concordat cluster members' in --nodes, or check the firewall.
+          action: Restart it with the addresses from 'concordat cluster status' in --nodes, or check the firewall.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#nodes
 
   - name: concordat-databases
@@ -371,7 +371,7 @@ groups:
         annotations:
           summary: The database of participant {{ $labels.participant }} has an old prepared transaction.
           description: The transaction has another owner ({{ $labels.whose }}) and is {{ $value | humanizeDuration }} old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
-          action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
+          action: Run 'concordat participants prepared' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stray_prepared
       - alert: concordat_prepared_capacity
         expr: max by (cluster, participant) (sum without (whose) (concordat_database_prepared)) > on (cluster, participant) 0.4 * max by (cluster, participant) (concordat_database_prepared_capacity)
@@ -380,7 +380,7 @@ groups:
         annotations:
           summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is nearing its limit of prepared transactions.
           description: '{{ $value }} transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.'
-          action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
+          action: Run 'concordat participants prepared' to see who owns them. Raising max_prepared_transactions requires a database restart.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#prepared_capacity
       - alert: concordat_branch_stranded
         expr: sum by (cluster, participant) (increase(concordat_mysql_stranded_total[10m])) > 10

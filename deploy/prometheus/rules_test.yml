@@ -164,7 +164,7 @@ tests:
             exp_annotations:
               summary: Cluster c no longer knows the decisions of prepared branches.
               description: They keep their locks until an operator decides them.
-              action: Run 'concordat alerts list' for the cause and 'concordat participants census --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
+              action: Run 'concordat alerts list' for the cause and 'concordat participants prepared --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
       - {eval_time: 20m, alertname: concordat_lost_decision, exp_alerts: *lost_decision}
 
@@ -199,7 +199,7 @@ tests:
             exp_annotations:
               summary: The database of participant bank has an old prepared transaction.
               description: The transaction has another owner (foreign) and is 1h 10m 0s old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
-              action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
+              action: Run 'concordat participants prepared' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stray_prepared
       - eval_time: 5m
         alertname: concordat_prepared_capacity
@@ -208,7 +208,7 @@ tests:
             exp_annotations:
               summary: The database of participant bank in cluster c is nearing its limit of prepared transactions.
               description: 81 transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.
-              action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
+              action: Run 'concordat participants prepared' to see who owns them. Raising max_prepared_transactions requires a database restart.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#prepared_capacity
       - {eval_time: 19m, alertname: concordat_branch_stranded}
       - eval_time: 40m

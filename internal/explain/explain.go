@@ -139,7 +139,7 @@ func (e *Explanation) describeRuns(censuses []Census) {
 		e.Summary = "the transaction has not been submitted. Its application has prepared branches at " + strings.Join(e.PreparedAt, ", ") + ", which keep their locks."
 		e.Advice = nil
 		e.advise("", "Nothing needs to be done: unless the application submits them, the agents roll them back at the run's timeout, at most 60 s after they were prepared.")
-		e.advise("concordat participants census "+e.PreparedAt[0], "If they stay longer, check that the agent runs and reaches the nodes, and whether they need an operator:")
+		e.advise("concordat participants prepared "+e.PreparedAt[0], "If they stay longer, check that the agent runs and reaches the nodes, and whether they need an operator:")
 	}
 }
 
@@ -159,7 +159,7 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 	case t.GetState() == pb.State_STATE_COMMITTED && t.GetAttempt() == nil:
 		e.Summary = "COMMITTED by an operator, after the cluster lost its record of the transaction."
 		e.addEvent("decision", t.GetDecidedAt(), "an operator decided: COMMIT")
-		e.advise("concordat participants census --needs-operator", "To check that none of its branches still waits:")
+		e.advise("concordat participants prepared --needs-operator", "To check that none of its branches still waits:")
 	case t.GetState() == pb.State_STATE_ABORTED && t.GetAttempt() == nil:
 		e.Summary = "ABORTED: the id was aborted while the log had no transaction with it, and cannot be used."
 		e.addEvent("decision", t.GetDecidedAt(), "aborted: %s", ReasonText(t.GetReason()))

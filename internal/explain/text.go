@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -116,3 +117,14 @@ func StateSince(t *pb.TransactionResponse) time.Time {
 }
 
 func dash(s string) string { return cmp.Or(s, "-") }
+
+// Printable makes untrusted text safe for a terminal. It replaces control characters, line separators and
+// bidirectional marks with spaces.
+func Printable(s string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
+			return ' '
+		}
+		return r
+	}, s)
+}

@@ -1,6 +1,8 @@
 // Package mysql makes a MariaDB (10.5 or newer) or MySQL (8.0.30 or newer) database a participant. It needs a direct
 // connection, without a pooler.
 //
+// This API is unstable: any release may change it (docs/reference/compatibility.md).
+//
 // Write the [Work] of one branch as ordinary queries on a *sql.Conn, without BEGIN or COMMIT. [Open] the database with
 // it, and pass the [Store] to participant.Serve, as the example shows:
 //

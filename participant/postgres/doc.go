@@ -1,6 +1,8 @@
 // Package postgres makes a PostgreSQL database a participant. It needs version 14 or newer, with
 // max_prepared_transactions above 0, and a direct connection or a pooler in session mode.
 //
+// This API is unstable: any release may change it (docs/reference/compatibility.md).
+//
 // Write the [Work] of one branch as ordinary queries on a pgx.Tx, without a commit. [Open] the database with it, and
 // pass the [Store] to participant.Serve, as the example shows:
 //

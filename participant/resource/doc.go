@@ -1,6 +1,8 @@
 // Package resource is for authors of another kind of participant. A service that uses one of the existing kinds needs
 // only that kind and package participant.
 //
+// This API is unstable: any release may change it (docs/reference/compatibility.md).
+//
 // Implement [Manager] on your data, test it with package conformance, and pass it to participant.Serve, which handles
 // the network, retries, recovery and alerts.
 //

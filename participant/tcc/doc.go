@@ -1,6 +1,8 @@
 // Package tcc makes an HTTP service a participant, if it can try, confirm and cancel: try makes a reservation, confirm
 // makes it final, and cancel releases it. 'concordat agent http' runs this package for a service in any language.
 //
+// This API is unstable: any release may change it (docs/reference/compatibility.md).
+//
 // [Open] a directory for the journal, with the service's URL and a [Secret] that the service shares. Pass the [Store]
 // to participant.Serve, as the example shows:
 //

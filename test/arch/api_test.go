@@ -18,7 +18,7 @@ import (
 
 var update = flag.Bool("update", false, "rewrite api.txt")
 
-// public are the packages that keep their API between releases, apart from the protos in rpc/pb.
+// public are the packages that users import, apart from the protos in rpc/pb. Those for participants are unstable.
 var public = []string{
 	"sdk/go", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel", "sdk/go/concordatgin", "sdk/go/concordatecho",
 	"participant", "participant/postgres", "participant/mysql", "participant/kv", "participant/tcc",

@@ -25,7 +25,7 @@ const maxMemory = 300
 func retention(ctx context.Context, b *bench) {
 	c := b.newTestbed("retention").startCluster(ctx, localcluster.Config{ServerArgs: []string{"--retention-outcomes", strconv.Itoa(b.Outcomes)}})
 	file := filepath.Join(b.Dir, "backup")
-	must(output(ctx, ".", b.Binary, "backup", file, "--nodes", c.Nodes[c.leader].RPC))
+	check(os.WriteFile(file, must(c.clients[c.leader][0].Backup(ctx)), 0o600))
 	for _, n := range c.Nodes {
 		check(errors.Join(n.Kill(), os.RemoveAll(filepath.Join(c.bed.dir, n.ID))))
 	}

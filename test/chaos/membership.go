@@ -48,8 +48,12 @@ func grow(c *testbed, f *fault) {
 	var added []*localcluster.Process
 	for i := len(nodes) + 1; i <= len(nodes)+2; i++ {
 		id, at := fmt.Sprint("n", i), func(port int) string { return fmt.Sprint(c.network.Host(f.target), ":", port+i) }
+		peers := id + "=" + at(7100)
+		for _, n := range c.Nodes {
+			peers += "," + n.ID + "=" + n.Raft
+		}
 		added = append(added, c.startNode(id, f.target, []string{
-			"cluster", "join", c.Nodes[0].RPC, "--id", id, "--data-dir", filepath.Join(c.Dir, id),
+			"server", "--peers", peers, "--id", id, "--data-dir", filepath.Join(c.Dir, id),
 			"--listen", at(7000), "--raft-listen", at(7100), "--http-listen", at(7200),
 		}))
 	}

@@ -142,7 +142,7 @@ func TestDataDirectories(t *testing.T) {
 		}
 
 		restore := exec.CommandContext(t.Context(), cluster.Program("concordat"),
-			"restore", filepath.Join(c.Dir, "backup"), "--id", "n1", "--data-dir", t.TempDir())
+			"cluster", "restore", filepath.Join(c.Dir, "backup"), "--id", "n1", "--data-dir", t.TempDir())
 		if output, err := restore.CombinedOutput(); err != nil {
 			t.Errorf("restore: %v\n%s", err, output)
 		}

@@ -76,7 +76,7 @@ func TestActions(t *testing.T) {
 		return len(files) == 1
 	})
 	f = fixture{cluster.Plan(t, localcluster.Config{Nodes: 1}), t}
-	restore := exec.Command(cluster.Program("concordat"), "restore", files[0], "--id", "n1", "--data-dir", filepath.Join(f.Dir, "n1"))
+	restore := exec.Command(cluster.Program("concordat"), "cluster", "restore", files[0], "--id", "n1", "--data-dir", filepath.Join(f.Dir, "n1"))
 	restore.Stderr = os.Stderr
 	must(t, restore.Run())
 	f.Restart(f.Nodes[0].Process)

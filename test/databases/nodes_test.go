@@ -482,7 +482,7 @@ func TestNodesOfARestoredCopy(t *testing.T) {
 	original.StartAll()
 	original.awaitEndpoints(pg, 3, 3)
 	file := filepath.Join(t.TempDir(), "backup")
-	original.awaitOutput("backup "+file, "Verified and saved")
+	original.awaitOutput("cluster backup "+file, "Verified and saved")
 	for _, n := range original.Nodes { // the backup does not know this database
 		original.list(n, original.entry(n, pg)+original.entry(n, maria))
 	}
@@ -490,7 +490,7 @@ func TestNodesOfARestoredCopy(t *testing.T) {
 	original.awaitBinding()
 
 	restored := planNodes(t)
-	restored.awaitOutput("restore "+file+" --id n1 --data-dir "+filepath.Join(restored.Dir, "n1"), "Restored")
+	restored.awaitOutput("cluster restore "+file+" --id n1 --data-dir "+filepath.Join(restored.Dir, "n1"), "Restored")
 	for _, n := range restored.Nodes {
 		restored.Restart(n.Process)
 	}

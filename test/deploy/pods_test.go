@@ -216,7 +216,7 @@ func (r installation) checkForwardedPort() {
 	if strings.Count(status, "Follower") != 2 || !strings.Contains(status, "Leader, ready") || strings.Count(status, "was asked through") != 2 {
 		r.t.Errorf("the status does not show three nodes, two of them through the first:\n%s", status)
 	}
-	r.operate("concordat participants lost-commits seats; concordat backup monday.backup")
+	r.operate("concordat participants lost-commits seats; concordat cluster backup monday.backup")
 	wantText(r.t, r.operate("coproc { exec concordat ui; }; read -r link <&$COPROC; echo $link"), "Console: http")
 }
 

@@ -45,13 +45,13 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 	var summaries []backup.Summary
 	for _, n := range original.Nodes {
 		acknowledged := original.Client.Index()
-		s := summaryOf(t, "backup", file, "--nodes", n.RPC)
+		s := summaryOf(t, "cluster", "backup", file, "--nodes", n.RPC)
 		if summaries = append(summaries, s); s.Index < acknowledged || s.Undecided == 0 {
 			t.Errorf("%s served %+v after index %d was acknowledged", n.ID, s, acknowledged)
 		}
 	}
 	restored := cluster.Plan(t, localcluster.Config{})
-	if s := summaryOf(t, "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1"), "--reason", "a drill"); s != summaries[2] {
+	if s := summaryOf(t, "cluster", "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1"), "--reason", "a drill"); s != summaries[2] {
 		t.Errorf("restored %+v from the backup %+v", s, summaries[2])
 	}
 	restored.Restart(restored.Nodes[0].Process)
@@ -130,10 +130,10 @@ func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 	leaked, err := c.Credentials.Issue(request)
 	must(t, err)
 	outputOf(t, "access", "revoke", "--serial", leaked.Self().Serial(), nodes)
-	outputOf(t, "backup", file, nodes)
+	outputOf(t, "cluster", "backup", file, nodes)
 
 	restore := func(credentials string) []string {
-		return []string{"restore", file, "--id", "n2", "--data-dir", dir, "--credentials", credentials}
+		return []string{"cluster", "restore", file, "--id", "n2", "--data-dir", dir, "--credentials", credentials}
 	}
 	expectFailure(t, 1, restore(leaked.Path()), leaked.Self().Serial(), "is revoked", "concordat cert issue node n2")
 	expectFailure(t, 2, restore(c.Credentials.File(auth.Admin)), "specify the file of node/n2")

@@ -158,7 +158,7 @@ func (b *bookings) awaitProgress(when string) {
 func (b *bookings) audit() {
 	b.t.Helper()
 	b.dev.awaitFinished()
-	eventually.True(b.t, "nothing is prepared", func() bool { return !strings.Contains(b.dev.operate("participants", "census", "-o", "json"), "OURS") })
+	eventually.True(b.t, "nothing is prepared", func() bool { return !strings.Contains(b.dev.operate("participants", "prepared", "-o", "json"), "OURS") })
 	var profiles []string
 	for line := range strings.Lines(b.dev.operate("kv", "get", "profiles", "rich/bookings", "poor/bookings", "-o", "jsonl")) {
 		var item struct{ Value []string }

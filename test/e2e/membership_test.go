@@ -41,10 +41,18 @@ func (c *changing) place(n *localcluster.Node) string {
 	return fmt.Sprintf(" --id %s --data-dir %s --listen %s --raft-listen %s --http-listen %s", n.ID, filepath.Join(c.Dir, n.ID), n.RPC, n.Raft, n.HTTP)
 }
 
-// add starts a new node with the given subcommand of 'concordat cluster'.
-func (c *changing) add(id, subcommand string) {
+// replace starts a new node in the place of a member.
+func (c *changing) replace(old, id string) {
 	n := &localcluster.Node{ID: id}
-	c.run(n, "concordat cluster "+subcommand+" "+c.Nodes[len(c.Nodes)-1].RPC+c.place(n))
+	c.run(n, "concordat cluster replace "+old+" "+c.Nodes[len(c.Nodes)-1].RPC+c.place(n))
+	c.Nodes = append(c.Nodes, n)
+}
+
+// join starts a new node whose --peers list itself and one member.
+func (c *changing) join(id string) {
+	n, member := &localcluster.Node{ID: id}, c.Nodes[0]
+	flags := c.place(n)
+	c.run(n, fmt.Sprintf("concordat server%s --peers %s=%s,%s=%s", flags, n.ID, n.Raft, member.ID, member.Raft))
 	c.Nodes = append(c.Nodes, n)
 }
 
@@ -100,14 +108,14 @@ func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 		eventually.True(t, n.ID+" has truncated its log", func() bool { return strings.Contains(n.Tail(1<<20), "compacting logs") })
 	}
 	for i, old := range slices.Clone(c.Nodes) {
-		c.add(fmt.Sprint("n", 4+i), "replace "+old.ID)
+		c.replace(old.ID, fmt.Sprint("n", 4+i))
 		c.awaitExit(old)
 	}
 	if !slices.ContainsFunc(c.Nodes, func(n *localcluster.Node) bool { return strings.Contains(n.Tail(1<<20), "Installed remote snapshot") }) {
 		t.Error("no node has joined from a snapshot")
 	}
-	c.add("n7", "join")
-	c.add("n8", "join")
+	c.join("n7")
+	c.join("n8")
 	c.awaitMembers()
 	leaving := []*localcluster.Node{c.MustLead()}
 	leaving = append(leaving, c.Nodes[(slices.Index(c.Nodes, leaving[0])+1)%5])

@@ -84,7 +84,7 @@ func TestOperatorSeesARun(t *testing.T) {
 	operate := func(command string) string { // whatever its exit status is
 		return d.shell("concordat "+command+` --nodes "$NODES" --credentials "$OPERATOR" || true`, "NODES="+d.Nodes, "OPERATOR="+d.OperatorCredentials)
 	}
-	expectAll(t, operate("participants census"), "bank: 2 prepared", "OURS", "OTHER_PARTICIPANT", "transfer-1:firstrun:concordat.")
+	expectAll(t, operate("participants prepared"), "bank: 2 prepared", "OURS", "OTHER_PARTICIPANT", "transfer-1:firstrun:concordat.")
 	expectAll(t, operate("tx explain transfer-1"), "has not been submitted", "run firstrun has prepared a branch at shop")
 	expectAll(t, operate("tx resolve transfer-1 --abort --run firstrun"), "--run needs --commit and one ID")
 	expectAll(t, operate("tx resolve transfer-1 other --commit --run firstrun"), "--run needs --commit and one ID")

@@ -22,8 +22,11 @@ func TestTCCConforms(t *testing.T) {
 	if err := os.WriteFile(payload, []byte(`{"flight": "{key}", "seats": 1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
+	programs := t.TempDir()
+	must(t, cluster.Build(root+"/cmd/concordat-conform")(programs))
+
 	binary, endpoint := cluster.Program("concordat"), cluster.Network(t)+"1:7301"
-	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), binary, "participants", "conform", "--endpoint", endpoint,
+	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), filepath.Join(programs, "concordat-conform"), "--endpoint", endpoint,
 		"--serve", "127.0.0.1:0", "--payload", payload, "--silence", "100ms", "--patience", "1m", "--",
 		binary, "agent", "http", "--name", "subject", "--url", s.url, "--secret-file", s.secretFile,
 		"--data-dir", t.TempDir(), "--listen", endpoint)

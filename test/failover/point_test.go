@@ -389,7 +389,7 @@ type point struct {
 func (m *moments) createPoint() (p point, _ error) {
 	p.earlier = m.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil })
 	p.file, p.targets = filepath.Join(m.t.TempDir(), "point.json"), map[string]string{}
-	out, err := m.try("point", "create", p.file, "--credentials", m.job, "--limit", "5s")
+	out, err := m.try("restore-point", "create", p.file, "--credentials", m.job, "--limit", "5s")
 	p.firstLate = int(m.numbers.Load()) + 1
 
 	for line := range strings.Lines(out) {
@@ -453,7 +453,7 @@ func (m *moments) loseEverything(targets map[string]string) {
 
 func (m *moments) returnTo(p, other point) {
 	restore := func(p point, dir string) error {
-		_, err := m.try("point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n1", "--data-dir", dir)
+		_, err := m.try("restore-point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n1", "--data-dir", dir)
 		return err
 	}
 	dir := filepath.Join(m.Dir, "n1")
@@ -467,7 +467,7 @@ func (m *moments) returnTo(p, other point) {
 	// The first run changes the databases, and its data directory is then lost, as if it had been interrupted.
 	must(m.t, restore(p, m.t.TempDir()))
 	m.awaitError("for another node", func() error {
-		_, err := m.try("point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n2", "--data-dir", m.t.TempDir())
+		_, err := m.try("restore-point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n2", "--data-dir", m.t.TempDir())
 		return err
 	})
 	must(m.t, restore(p, dir))

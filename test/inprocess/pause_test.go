@@ -186,7 +186,7 @@ func TestNoPauseWhileAnOperatorIsNeeded(t *testing.T) {
 		inVirtualTime(t, func(t *testing.T) {
 			env := newEnv(t, options{}, "seats", "payments")
 			env.loseHalfCommitted("t")
-			env.wantNoPause(rpc.ReasonConflictingState, "census --needs-operator", "seats", "payments")
+			env.wantNoPause(rpc.ReasonConflictingState, "prepared --needs-operator", "seats", "payments")
 
 			resume := env.pause("seats")
 			_, err := env.resolve("t", pb.Outcome_COMMIT)

@@ -44,13 +44,13 @@ func script(file string) participant {
 	}
 }
 
-// runSuite runs `concordat participants conform` with the checks that match only.
+// runSuite runs `concordat-conform` with the checks that match only.
 func runSuite(t *testing.T, subject participant, patience, only string, env ...string) (c suiteResult) {
 	t.Helper()
 	endpoint := freeAddress(t)
-	args := []string{"participants", "conform", "--name", "python", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json"}
+	args := []string{"--name", "python", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json"}
 	line := subject(endpoint, t.TempDir())
-	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), slices.Concat(args, []string{"--"}, line)...)
+	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat-conform"), slices.Concat(args, []string{"--"}, line)...)
 	cmd.Env = append(os.Environ(), env...)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr

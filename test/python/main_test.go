@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 		if err := setUpPython(dir); err != nil {
 			return err
 		}
-		return errors.Join(generate(), cluster.Build()(dir))
+		return errors.Join(generate(), cluster.Build("../../cmd/concordat-conform")(dir))
 	}))
 }
 

@@ -22,6 +22,7 @@ spec:
             - name: backup
               {{- include "concordat.container" . | nindent 14 }}
               args:
+                - cluster
                 - backup
                 - {{ printf "/data/%s" .Values.backup.file | quote }}
                 - --deadline=10m

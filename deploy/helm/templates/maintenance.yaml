@@ -25,7 +25,7 @@ spec:
     - name: {{ $task }}
       {{- include "concordat.container" . | nindent 6 }}
       {{- if eq $task "restore" }}
-      args: [restore, "-", "--id={{ $node }}", --data-dir=/data/node, "--credentials={{ include "concordat.credentials.path" . }}"]
+      args: [cluster, restore, "-", "--id={{ $node }}", --data-dir=/data/node, "--credentials={{ include "concordat.credentials.path" . }}"]
       stdin: true
       stdinOnce: true
       {{- else }}

@@ -35,7 +35,7 @@ func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.A
 	}
 	return atLeader(ctx, s, pb.Membership_AddMember_FullMethodName, req, func(l *coordinator.Leadership) (*pb.AddMemberResponse, error) {
 		if old != "" && old != node.ID && !s.IsMember(old) {
-			return nil, rpc.FieldErrorf("replaces", "a node that 'concordat cluster members' lists", "%.64q", old)
+			return nil, rpc.FieldErrorf("replaces", "a node that 'concordat cluster status' lists", "%.64q", old)
 		}
 		if version := s.Replica.Version(); req.GetMaxClusterVersion() < version {
 			return nil, rpc.Errorf(rpc.ReasonConflictingState, "the cluster version is %d, but node %s supports at most %d: run the release of the other nodes",

@@ -89,7 +89,7 @@ func (s *Server) Statistics(ctx context.Context, req *pb.StatisticsRequest) (out
 // relayStatistics asks another member in the caller's name, so that it shows only what the caller may see.
 func (s *Server) relayStatistics(ctx context.Context, node string) (*pb.StatisticsResponse, error) {
 	if !s.IsMember(node) {
-		return nil, rpc.Errorf(rpc.ReasonNotFound, "%.64q is not a member: see 'concordat cluster members'", node)
+		return nil, rpc.Errorf(rpc.ReasonNotFound, "%.64q is not a member: see 'concordat cluster status'", node)
 	}
 	// Followers rarely call each other, so their connection may still remember a failure of long ago.
 	conn, err := s.peers.Redial(replicated.AddressOf(s.Replica, node), auth.Node.Named(node))

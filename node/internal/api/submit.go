@@ -102,13 +102,13 @@ func (s *Server) checkSubmit(req *pb.SubmitRequest) error {
 			return rpc.FieldErrorf(field, "each participant once", "%q again, as in branches[%d]", b.GetParticipant(), j)
 		}
 		seen[b.GetParticipant()] = i
-		if k := len(b.GetPayload()); k > lim.PayloadBytes {
-			return rpc.FieldErrorf(fmt.Sprintf("branches[%d].payload", i), fmt.Sprintf("at most %d bytes", lim.PayloadBytes), "%d bytes", k)
+		if k := len(b.GetPayload()); k > fsm.MaxPayloadBytes {
+			return rpc.FieldErrorf(fmt.Sprintf("branches[%d].payload", i), fmt.Sprintf("at most %d bytes", fsm.MaxPayloadBytes), "%d bytes", k)
 		}
 		total += len(b.GetPayload())
 	}
-	if total > lim.TransactionBytes {
-		return rpc.FieldErrorf("branches", fmt.Sprintf("payloads of at most %d bytes together", lim.TransactionBytes), "%d bytes", total)
+	if total > fsm.MaxTransactionBytes {
+		return rpc.FieldErrorf("branches", fmt.Sprintf("payloads of at most %d bytes together", fsm.MaxTransactionBytes), "%d bytes", total)
 	}
 	return nil
 }

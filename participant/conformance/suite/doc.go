@@ -3,6 +3,6 @@
 //
 // With a Harness, Run checks a resource.Manager in process, for conformance.Test: it also crashes the resource manager
 // around each durable write and compares random message schedules with a [Model]. Without one, it checks a participant
-// in any language over gRPC, for 'concordat participants conform'. It can kill that process, but cannot simulate a
+// in any language over gRPC, for 'concordat-conform'. It can kill that process, but cannot simulate a
 // power failure.
 package suite

@@ -38,11 +38,11 @@ var alertTexts = map[string]struct{ summary, action string }{
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
 	alertBlocked:     {" is blocked by a statement that waits for a prepared branch", "cancel the statement as the database's administrator, and repeat it when the branch is settled; do not settle the branch by hand"},
 	alertLost:        {" has prepared branches whose decision the cluster does not know", settleByHand},
-	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster members' in --nodes, or let it reach them"},
+	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster status' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},
 }
 
-const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants census NAME --needs-operator', " +
+const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants prepared NAME --needs-operator', " +
 	"find out how each was decided, and run 'concordat tx resolve ID' with --commit or --abort"
 
 // A condition is what starts an alert.

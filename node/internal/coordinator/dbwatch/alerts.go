@@ -91,6 +91,6 @@ func copyAlert(participant string, d *fsm.Disagreement, s survey) *pb.Alert {
 func stampAlert(participant string, found *sighting) *pb.Alert {
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: its server %q has the stamp %.32q of a restore point; it takes no new branches", participant, found.GetName(), found.GetStamp()),
-		"if you have recovered the databases to that point, stop all nodes and agents, and run 'concordat point restore'; if this server has only restarted or "+
+		"if you have recovered the databases to that point, stop all nodes and agents, and run 'concordat restore-point restore'; if this server has only restarted or "+
 			"failed over while the point was created, run 'concordat participants accept-instance "+participant+" --instance "+found.GetName()+"'")
 }

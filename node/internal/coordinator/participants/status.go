@@ -54,7 +54,7 @@ func (cs *Clients) Alerts() (alerts []*pb.Alert) {
 func (p *Client) alerts() (alerts []*pb.Alert) {
 	if reported := p.lostBranches.Load(); reported != nil {
 		a := alert.New(alert.LostDecision, p.Name, "participant "+p.Name+" reports prepared branches whose decision is not in the log",
-			"list them with 'concordat participants census "+p.Name+" --needs-operator'; for each, "+alert.DecideByHand("ID"))
+			"list them with 'concordat participants prepared "+p.Name+" --needs-operator'; for each, "+alert.DecideByHand("ID"))
 		a.Count, a.Transactions = reported.GetCount(), reported.GetTransactions()
 		alerts = append(alerts, a)
 	}

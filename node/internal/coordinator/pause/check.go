@@ -27,7 +27,7 @@ func (s *Pauses) checkPausable(ctx context.Context, p *pause) error {
 		lacksOutcomes := s.State.Generation > 1 || r.Database != nil && r.Database.UncheckedBelow > 0
 		if lacksOutcomes && s.Census.MayHoldWaiting(r) {
 			return rpc.ParticipantErrorf(name, rpc.ReasonConflictingState, "no pause, because participant %s has a prepared branch that waits for an operator, "+
-				"or did not list its branches in time: see 'concordat participants census --needs-operator'", name)
+				"or did not list its branches in time: see 'concordat participants prepared --needs-operator'", name)
 		}
 	}
 	return s.checkWhole(p)

@@ -24,8 +24,8 @@ type Limits struct {
 	Active, ActiveAtOne int
 	// Undelivered bounds the branches of one participant whose last call failed.
 	Undelivered int
-	// Branches, PayloadBytes and TransactionBytes may lower fsm's hard limits.
-	Branches, PayloadBytes, TransactionBytes int
+	// Branches limits the branches of one transaction. It is at most fsm.MaxBranches.
+	Branches int
 }
 
 // quotas divides the Limits of the whole cluster among the identities that submit transactions (ADR 0051).

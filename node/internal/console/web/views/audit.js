@@ -33,7 +33,7 @@ export function backups() {
     card('Latest backups', 'according to the audit log',
       loaded(query('backups', {}, 60), (records) => table([time, caller, node, reason, result], records, 'The audit log records no backup.'))),
     card('On the command line', '', h('ul.items',
-      step('Verify a downloaded file:', 'concordat backup FILE --verify'),
-      step('Restore it, if no node has its data any more:', 'concordat restore FILE --id n1 --data-dir DIR'))),
+      step('Verify a downloaded file:', 'concordat cluster backup FILE --verify'),
+      step('Restore it, if no node has its data any more:', 'concordat cluster restore FILE --id n1 --data-dir DIR'))),
   ];
 }

@@ -1,10 +1,14 @@
+// Command concordat-conform runs the conformance suite against a participant in any language.
 package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -12,23 +16,50 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
 
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/conformance/suite"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
-type conformFlags struct {
-	cfg     suite.Config
-	serve   string
-	payload string
-	only    string
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	context.AfterFunc(ctx, stop) // a second signal kills the process
+	os.Exit(exitStatus(newCommand().ExecuteContext(ctx)))
 }
 
-func newParticipantsConformCommand(a *app) *cobra.Command {
+// usageError is the result of an invalid command line.
+type usageError struct{ error }
+
+// exitStatus returns one of the statuses that the help lists.
+func exitStatus(err error) int {
+	switch {
+	case err == nil:
+		return 0
+	case errors.As(err, new(usageError)), rpc.ReasonOf(err) == rpc.ReasonInvalidArgument:
+		return 2
+	case rpc.ReasonOf(err).Code() == codes.Unavailable:
+		return 4
+	}
+	return 1
+}
+
+type conformFlags struct {
+	credentials string
+	insecure    bool
+	format      string
+	cfg         suite.Config
+	serve       string
+	payload     string
+	only        string
+}
+
+func newCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "conform --endpoint host:port [-- COMMAND ARG…]",
+		Use:   "concordat-conform --endpoint host:port [-- COMMAND ARG…]",
 		Short: "Test whether a participant follows the gRPC protocol, which is unstable",
 		Long: `Test whether a participant follows the protocol in docs/reference/participant-protocol.md.
 That protocol is unstable: any release may change it, so repeat the test with each release.
@@ -53,76 +84,96 @@ in place of a key. The effects of such a payload are not checked.
 
 Exit status: 0 no check failed; 1 a check failed; 2 bad usage; 4 the participant does
 not respond.`,
-		Example: `  concordat participants conform --endpoint 127.0.0.1:7301 --serve 127.0.0.1:7001
-  concordat participants conform --endpoint 127.0.0.1:7301 -- ./my-participant --listen 127.0.0.1:7301 --data /tmp/new`,
-		Args: cobra.ArbitraryArgs,
+		Example: `  concordat-conform --endpoint 127.0.0.1:7301 --serve 127.0.0.1:7001
+  concordat-conform --endpoint 127.0.0.1:7301 -- ./my-participant --listen 127.0.0.1:7301 --data /tmp/new`,
+		Args:         cobra.ArbitraryArgs,
+		SilenceUsage: true,
 	}
 	var f conformFlags
-	a.tlsFlags(cmd)
 	flags := cmd.Flags()
+	flags.StringVar(&f.credentials, "credentials", "", "`path` of the directory with the CA (default: $"+auth.Variable+", or concordat in the user's configuration directory)")
+	flags.BoolVar(&f.insecure, "insecure", false, "disable TLS")
+	flags.StringVarP(&f.format, "output", "o", "table", "output `format`: table or json")
 	flags.StringVar(&f.cfg.Endpoint, "endpoint", "", "address of the participant to test, host:port")
 	flags.StringVar(&f.cfg.Name, "name", "", "expected name of the participant (default: the name it reports)")
 	flags.StringVar(&f.cfg.Incarnation, "incarnation", "", "expected incarnation of the participant's data (default: the one it reports)")
-	flags.StringVar(&f.serve, "serve", defaultNode, `address at which to answer the participant's inquiries, host:port (port 0 picks a free one), or "off" to skip those checks`)
+	flags.StringVar(&f.serve, "serve", "127.0.0.1:7001", `address at which to answer the participant's inquiries, host:port (port 0 picks a free one), or "off" to skip those checks`)
 	flags.StringVar(&f.payload, "payload", "", "file with a custom payload, in which {key} is replaced by a key")
 	flags.StringVar(&f.only, "run", "", "run only the checks whose names match this regular expression")
 	flags.DurationVar(&f.cfg.Patience, "patience", 10*time.Second, "how long to wait for the participant to act, for example to start or to send an inquiry")
 	flags.DurationVar(&f.cfg.Silence, "silence", 3*time.Second, "how long to withhold the outcome of an in-doubt branch, to check that it stays prepared")
-	return a.printing(cmd, func(args []string) (*output, error) {
-		if dash := cmd.ArgsLenAtDash(); dash > 0 || dash < 0 && len(args) > 0 {
-			return nil, usageErrorf("%q: the participant's command goes after --", args[0])
+
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		if len(args) > 0 && cmd.ArgsLenAtDash() != 0 {
+			return usageError{fmt.Errorf("%q: the participant's command goes after --", args[0])}
 		}
 		if err := f.complete(); err != nil {
-			return nil, usageError(err)
+			return usageError{err}
 		}
-		return f.run(cmd.Context(), a, args)
-	})
+		return f.run(cmd.Context(), cmd.OutOrStdout(), args)
+	}
+	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
+	return cmd
 }
 
 // run runs the checks. If command is not empty, it starts the participant.
-func (f *conformFlags) run(ctx context.Context, a *app, command []string) (*output, error) {
+func (f *conformFlags) run(ctx context.Context, out io.Writer, command []string) error {
 	cfg := &f.cfg
-	env, err := f.secure(a, len(command) > 0)
+	env, err := f.secure(len(command) > 0)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if f.serve != "off" {
 		if cfg.Listener, err = rpc.Listen("--serve", f.serve); err != nil {
-			return nil, usageError(err)
+			return usageError{err}
 		}
-		env = append(env, nodesVariable+"="+cfg.Listener.Addr().String())
+		env = append(env, "CONCORDAT_NODES="+cfg.Listener.Addr().String())
 	}
 	if len(command) > 0 {
 		dir, err := os.MkdirTemp("", "concordat-conform-")
 		if err != nil {
-			return nil, err
+			return err
 		}
 		defer os.RemoveAll(dir)
 		cfg.Process = &childProcess{localcluster.NewProcess("participant", command[0], dir, command[1:], env)}
 	}
-	if a.format == formatTable {
-		cfg.Progress = func(r suite.Result) { fmt.Fprint(a.stdout, checkText(r)) }
+	if f.format == "table" {
+		cfg.Progress = func(r suite.Result) { printCheck(out, r) }
 	}
+
 	r, err := suite.Run(ctx, *cfg)
-	if rpc.ReasonOf(err) == rpc.ReasonInvalidArgument {
-		err = usageError(err)
-	}
 	if err != nil {
-		return nil, err
+		return err
 	}
-	out := show(r, line("\nparticipant %s (%s) at %s: %d passed, %d failed, %d skipped", r.Name, r.Kind, r.Endpoint, r.Passed, r.Failed, r.Skipped))
+	if f.format == "json" {
+		err = json.NewEncoder(out).Encode(r)
+	} else {
+		summary := fmt.Sprintf("participant %s (%s) at %s: %d passed, %d failed, %d skipped", r.Name, r.Kind, r.Endpoint, r.Passed, r.Failed, r.Skipped)
+		_, err = fmt.Fprintf(out, "\n%s\n", explain.Printable(summary))
+	}
 	if r.Failed > 0 {
-		out.err = errReported
+		return errors.New("the participant does not conform")
 	}
-	return out, nil
+	return err
+}
+
+func printCheck(out io.Writer, r suite.Result) {
+	fmt.Fprintf(out, "%-4s  %-3s  %s\n", r.Status, r.Rule, r.Check)
+	for _, detail := range []struct{ label, text string }{
+		{"sent:", r.Sent}, {"expected:", r.Expected}, {"got:", r.Got}, {"why:", r.Why}, {"note:", r.Note},
+	} {
+		if detail.text != "" {
+			fmt.Fprintf(out, "           %-9s %s\n", detail.label, explain.Printable(detail.text))
+		}
+	}
 }
 
 // secure sets the credentials of the test, and returns the environment that gives a child its own.
-func (f *conformFlags) secure(a *app, hasChild bool) (env []string, err error) {
-	if a.insecure {
+func (f *conformFlags) secure(hasChild bool) (env []string, err error) {
+	if f.insecure {
 		return []string{"CONCORDAT_INSECURE=true"}, nil
 	}
-	if f.cfg.Credentials, err = auth.FindServer(a.credentials, auth.Node.Named("conform"), []string{f.serve}, nil); err != nil {
+	if f.cfg.Credentials, err = auth.FindServer(f.credentials, auth.Node.Named("conform"), []string{f.serve}, nil); err != nil {
 		return nil, err
 	}
 	path := filepath.Dir(f.cfg.Credentials.Path())
@@ -141,6 +192,9 @@ func (f *conformFlags) complete() (err error) {
 	if f.cfg.Endpoint == "" {
 		return errors.New("--endpoint: specify the address of the participant, host:port")
 	}
+	if f.format != "table" && f.format != "json" {
+		return fmt.Errorf("--output: table or json, got %q", f.format)
+	}
 	if f.payload != "" {
 		b, err := os.ReadFile(f.payload)
 		if err != nil {
@@ -151,19 +205,11 @@ func (f *conformFlags) complete() (err error) {
 		}
 	}
 	if f.only != "" {
-		f.cfg.Only, err = regexp.Compile(f.only)
+		if f.cfg.Only, err = regexp.Compile(f.only); err != nil {
+			return fmt.Errorf("--run: %w", err)
+		}
 	}
-	return prefixed("--run", err)
-}
-
-// checkText returns the result of one check.
-func checkText(r suite.Result) *text {
-	return line("%-4s  %-3s  %s", r.Status, r.Rule, r.Check).
-		lines("           sent:     %s", r.Sent).
-		lines("           expected: %s", r.Expected).
-		lines("           got:      %s", r.Got).
-		lines("           why:      %s", r.Why).
-		lines("           note:     %s", r.Note)
+	return nil
 }
 
 // childProcess is the participant under test.
