@@ -7,9 +7,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -118,73 +116,5 @@ func newAccessReinstateCommand(a *app) *cobra.Command {
 	}), func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		r, err := c.Reinstate(ctx, &pb.Revocation{Identity: args[0]})
 		return show(r, line("Reinstated: %s", r.GetIdentity())), err
-	})
-}
-
-func newTokenCommand(a *app) *cobra.Command {
-	return group(&cobra.Command{
-		Use:     "token",
-		Short:   "Create and revoke bearer tokens for HTTP",
-		Long:    "Create and revoke bearer tokens for HTTP. 'concordat access list' lists them.",
-		Example: "  concordat token create viewer/prometheus",
-	}, newTokenCreateCommand(a), newTokenRevokeCommand(a))
-}
-
-func newTokenCreateCommand(a *app) *cobra.Command {
-	cmd := a.audited(&cobra.Command{
-		Use:   "create IDENTITY",
-		Short: "Create a token and print its secret",
-		Long: `Create a token for client/NAME, viewer/NAME or operator/NAME, and print its secret.
-The cluster stores only a hash, so it cannot show the secret again. Send the secret in the
-header 'Authorization: Bearer SECRET'. A client also needs 'concordat access grant'.`,
-		Example: `  concordat token create viewer/prometheus
-  concordat token create client/shop --lifetime 24h`,
-		Args: cobra.ExactArgs(1),
-	})
-	lifetime := cmd.Flags().Duration("lifetime", access.DefaultTokenLifetime, "how long the token is valid")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		resp, err := c.CreateToken(ctx, &pb.CreateTokenRequest{Identity: args[0], Lifetime: durationpb.New(*lifetime)})
-		return show(resp, line("%s", resp.GetSecret())), err
-	})
-}
-
-func newTokenRevokeCommand(a *app) *cobra.Command {
-	return a.query(a.audited(&cobra.Command{
-		Use:     "revoke ID",
-		Short:   "Revoke a token, by its id or its secret",
-		Example: "  concordat token revoke k3xq7mzp2bdr --reason 'found in a log'",
-		Args:    cobra.ExactArgs(1),
-	}), func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		token, err := c.RevokeToken(ctx, &pb.RevokeTokenRequest{Id: args[0]})
-		return show(token, line("Revoked: token %s of %s", token.GetId(), token.GetIdentity())), err
-	})
-}
-
-func newAuditCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "audit",
-		Short: "List the actions of operators",
-		Long: `List the audit log, newest record first. The cluster records an action before it runs,
-and its result afterwards. If the result is unknown, the action is still running or its
-node has failed; it may have taken effect. The cluster keeps the last 10,000 records.`,
-		Example: `  concordat audit
-  concordat audit --limit 1000 -o jsonl`,
-	}
-	req := &pb.ListAuditRequest{}
-	cmd.Flags().Uint32Var(&req.Limit, "limit", 100, "maximum number of records, up to 1000")
-	cmd.Flags().Uint64Var(&req.Before, "before", 0, "only records with a lower number than this")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
-		resp, err := c.ListAudit(ctx, req)
-		records := resp.GetRecords()
-		t := table("NUMBER", "TIME", "CALLER", "METHOD", "RESULT", "REASON", "RECORDER", "REQUEST")
-		for _, r := range records {
-			result, _, _ := strings.Cut(r.GetResult(), ":") // JSON has the message too
-			t.row(r.GetNumber(), timeText(r.GetTime()), r.GetCaller(), r.GetMethod(), cmp.Or(result, "unknown"), r.GetReason(), r.GetRecorder(), r.GetRequest())
-		}
-		out := &output{value: resp, lines: mapped(records, jsonValue), text: t}
-		if resp.GetMore() {
-			out.note = line("For older records, add --before %d.", records[len(records)-1].GetNumber())
-		}
-		return out, err
 	})
 }

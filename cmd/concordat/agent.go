@@ -5,24 +5,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/url"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/provision"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/alerting"
-	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/node"
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
-	"github.com/concordat-tx/concordat/participant/kv"
-	"github.com/concordat-tx/concordat/participant/mysql"
-	"github.com/concordat-tx/concordat/participant/postgres"
 	"github.com/concordat-tx/concordat/participant/tcc"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -51,37 +48,21 @@ func newAgentCommand(a *app) *cobra.Command {
 		newAgentHTTPCommand(a))
 }
 
-// defaultMaxBranches is how many branches the agent of a SQL database executes at once.
-const defaultMaxBranches = 16
-
 // agentFlags are the flags of a participant.
 type agentFlags struct {
 	agent.Service
-	newIncarnation bool
-	dataDir        *string // nil if the command has no --data-dir
+	spec    agentspec.Spec
+	dataDir *string // nil if the command has no --data-dir
+	otlp    string
 
-	// For SQL databases.
-	dsn               string
-	clusterID         string // known only inside a node
-	otlp              string
-	passwordFile      string
-	password          func(context.Context) (string, error) // nil without a password file
-	maxBranches       int
-	maxConnections    int // 0 for the default
-	allowSQL          bool
-	acceptLostCommits bool
-
-	// Each kind of participant sets these.
-	checkKind func() error // validates the flags of the kind; may be nil
-	open      opener
+	checkKind func() error                               // validates the flags of one kind of participant; may be nil
+	open      func(context.Context) (agent.Store, error) // openSpec, except for an HTTP service
 }
 
-// opener opens the store of one kind of participant.
-type opener func(context.Context, *agentFlags) (agent.Store, error)
-
 // newAgentFlags makes cmd run a participant.
-func newAgentFlags(a *app, cmd *cobra.Command, open opener) *agentFlags {
-	f := &agentFlags{Service: agent.Service{Config: agent.DefaultConfig()}, open: open}
+func newAgentFlags(a *app, cmd *cobra.Command) *agentFlags {
+	f := &agentFlags{Service: agent.Service{Config: agent.DefaultConfig()}}
+	f.open = f.openSpec
 	a.nodesFlags(cmd)
 	a.daemonFlags(cmd, &f.AlertWebhook, &f.AlertRepeat)
 	flags := cmd.Flags()
@@ -101,8 +82,8 @@ func newAgentFlags(a *app, cmd *cobra.Command, open opener) *agentFlags {
 // dataDirFlag adds the required flag --data-dir, and --new-incarnation for its backups.
 func (f *agentFlags) dataDirFlag(cmd *cobra.Command) {
 	f.dataDir = cmd.Flags().String("data-dir", "", "directory for the participant's data")
-	cmd.Flags().BoolVar(&f.newIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
-	commandLineOnly(cmd.Flags(), "new-incarnation")
+	cmd.Flags().BoolVar(&f.spec.NewIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
+	config.CommandLineOnly(cmd.Flags(), "new-incarnation")
 }
 
 // check validates the flags and sets the logger.
@@ -115,7 +96,7 @@ func (f *agentFlags) check(a *app) (err error) {
 		checkDuration("--alert-after", f.AlertAfter),
 		checkDuration("--forget-every", f.ForgetEvery),
 		a.checkNodes(),
-		checkOTLP(f.otlp),
+		daemon.CheckOTLP(f.otlp),
 	}
 	if f.dataDir != nil && *f.dataDir == "" {
 		errs = append(errs, errors.New("--data-dir: specify the participant's data directory"))
@@ -141,19 +122,24 @@ func checkDuration(flag string, d time.Duration) error {
 
 // run opens the resource and serves it until ctx is done.
 func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
-	becomeDaemon()
+	daemon.Init()
 	f.Nodes, f.Insecure, f.Version = a.addresses(), a.insecure, node.Version()
 	if f.Credentials, err = a.serverCredentials(ctx, f.Logger, auth.Participant.Named(f.Name), []string{f.MetricsListen}, f.Nodes); err != nil {
 		return err
 	}
 
-	stopTracing, err := exportSpans(ctx, f.otlp, f.Name, f.Logger)
+	stopTracing, err := daemon.ExportSpans(ctx, f.otlp, f.Name, f.Logger)
 	if err != nil {
 		return err
 	}
 	defer stopTracing()
 
-	rm, err := f.openResource(ctx)
+	if f.dataDir != nil {
+		if err := os.MkdirAll(*f.dataDir, 0o700); err != nil {
+			return fmt.Errorf("--data-dir: %w", err)
+		}
+	}
+	rm, err := agentspec.OpenWithRetry(ctx, f.Logger, f.open)
 	if err != nil {
 		return err
 	}
@@ -166,26 +152,12 @@ func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 	return err
 }
 
-// openResource calls f.open and retries transient errors every second, so that a participant can be started
-// before its database.
-func (f *agentFlags) openResource(ctx context.Context) (agent.Store, error) {
+func (f *agentFlags) openSpec(ctx context.Context) (agent.Store, error) {
+	f.spec.Name, f.spec.Log = f.Name, f.Logger
 	if f.dataDir != nil {
-		if err := os.MkdirAll(*f.dataDir, 0o700); err != nil {
-			return nil, fmt.Errorf("--data-dir: %w", err)
-		}
+		f.spec.KVDir = *f.dataDir
 	}
-	outage := agent.OutageLog{Logger: f.Logger, Failure: "the database is not available yet; retrying"}
-	var timeout agent.OpenTimeout
-	for {
-		rm, err := timeout.Try(ctx, func(ctx context.Context) (agent.Store, error) { return f.open(ctx, f) })
-		if err == nil || !participant.IsTransient(err) || ctx.Err() != nil {
-			return rm, err
-		}
-		outage.Report(err)
-		if retry.Sleep(ctx, time.Second) != nil {
-			return nil, err
-		}
-	}
+	return f.spec.Open(ctx, "")
 }
 
 func newAgentKVCommand(a *app) *cobra.Command {
@@ -199,75 +171,38 @@ with the cluster at --nodes, retrying until that succeeds.
 		Example: `  concordat agent kv --name seats --data-dir data/seats --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	newAgentFlags(a, cmd, openKV).dataDirFlag(cmd)
+	newAgentFlags(a, cmd).dataDirFlag(cmd)
 	return cmd
 }
 
-func openKV(ctx context.Context, f *agentFlags) (agent.Store, error) {
-	return kv.Open(ctx, kv.Options{
-		Name: f.Name, Dir: filepath.Join(*f.dataDir, "kv"), Work: kv.Operations, NewIncarnation: f.newIncarnation, Logger: agent.Slog(f.Logger.Named("kv")),
-	})
-}
-
-// newSQLFlags makes cmd run a SQL participant.
-func newSQLFlags(a *app, cmd *cobra.Command, open opener, minConnections int, example string) {
-	f := newAgentFlags(a, cmd, open)
+// sqlFlags adds the flags of a SQL participant.
+func (f *agentFlags) sqlFlags(cmd *cobra.Command, dsn *string, minConnections int, example string) {
 	f.checkKind = func() error {
-		return cmp.Or(checkMaxConnections("--max-connections", f.maxConnections, minConnections), f.checkDatabase())
+		return cmp.Or(agentspec.CheckMaxConnections("--max-connections", f.spec.MaxConnections, minConnections), f.checkDatabase())
 	}
 	flags := cmd.Flags()
 	otlpFlag(flags, &f.otlp)
-	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
-	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
-	flags.IntVar(&f.maxBranches, "max-branches", defaultMaxBranches, "maximum number of branches to execute concurrently, each on its own database connection")
-	flags.IntVar(&f.maxConnections, "max-connections", 0, fmt.Sprintf("maximum number of connections to the database, at least %d; a low one also lowers --max-branches (default: as many as it can use)", minConnections))
-	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
-	flags.BoolVar(&f.acceptLostCommits, "accept-lost-commits", false, "continue after a failover that has lost commits, if the cluster can list them all; set it on all agents (default: wait for an operator)")
-	secret(flags, "dsn", withPassword)
+	flags.StringVar(dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
+	flags.StringVar(&f.spec.PasswordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
+	flags.IntVar(&f.spec.MaxBranches, "max-branches", agentspec.DefaultMaxBranches, "maximum number of branches to execute concurrently, each on its own database connection")
+	flags.IntVar(&f.spec.MaxConnections, "max-connections", 0, fmt.Sprintf("maximum number of connections to the database, at least %d; a low one also lowers --max-branches (default: as many as it can use)", minConnections))
+	flags.BoolVar(&f.spec.AllowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
+	flags.BoolVar(&f.spec.AcceptLostCommits, "accept-lost-commits", false, "continue after a failover that has lost commits, if the cluster can list them all; set it on all agents (default: wait for an operator)")
+	config.Secret(flags, "dsn", config.WithPassword)
 }
 
-// sqlWork returns statements if --allow-sql is set, and otherwise nil, which refuses every payload.
-func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error)](f *agentFlags, statements W) W {
-	if f.allowSQL {
-		return statements
-	}
-	return nil
-}
-
-// checkMaxConnections validates a setting that may be 0 for the default.
-func checkMaxConnections(setting string, n, least int) error {
-	if n != 0 && n < least {
-		return fmt.Errorf("%s: at least %d, got %d", setting, least, n)
-	}
-	return nil
-}
-
-// checkDatabase validates the flags and sets f.password.
+// checkDatabase validates the flags of a SQL participant.
 func (f *agentFlags) checkDatabase() error {
 	switch {
-	case f.maxBranches < 1 || f.maxBranches > 10_000:
-		return fmt.Errorf("--max-branches: 1 to 10000, got %d", f.maxBranches)
-	case f.dsn == "":
+	case f.spec.MaxBranches < 1 || f.spec.MaxBranches > 10_000:
+		return fmt.Errorf("--max-branches: 1 to 10000, got %d", f.spec.MaxBranches)
+	case f.spec.DSN() == "":
 		return errors.New("--dsn (or CONCORDAT_DSN): specify the database")
-	case f.passwordFile != "":
-		f.password = f.readPassword
-		_, err := f.readPassword(context.Background())
+	case f.spec.PasswordFile != "":
+		_, err := f.spec.PasswordSource()(context.Background())
 		return prefixed("--password-file (or CONCORDAT_PASSWORD_FILE)", err)
 	}
 	return nil
-}
-
-// readPassword returns the content of --password-file without trailing newlines.
-func (f *agentFlags) readPassword(context.Context) (string, error) {
-	content, err := os.ReadFile(f.passwordFile)
-	if err != nil {
-		return "", err
-	}
-	password := strings.TrimRight(string(content), "\r\n")
-	if password == "" {
-		return "", fmt.Errorf("%s is empty; it must contain the password", f.passwordFile)
-	}
-	return password, nil
 }
 
 func newAgentPostgresCommand(a *app) *cobra.Command {
@@ -290,16 +225,9 @@ Connect to PostgreSQL directly, or through a pooler in session mode.
 		Example: `  CONCORDAT_DSN=postgres://bank:secret@127.0.0.1:5432/bank concordat agent postgres --name payments \
       --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	newSQLFlags(a, cmd, openPostgres, agent.MinPostgresConnections, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
+	f := newAgentFlags(a, cmd)
+	f.sqlFlags(cmd, &f.spec.Postgres, agent.MinPostgresConnections, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
 	return cmd
-}
-
-func openPostgres(ctx context.Context, f *agentFlags) (agent.Store, error) {
-	return postgres.Open(ctx, postgres.Options{
-		Name: f.Name, DSN: f.dsn, Password: f.password, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
-		Work: sqlWork(f, postgres.Statements), AcceptLostCommits: f.acceptLostCommits, ClusterID: f.clusterID,
-		MaxConnections: f.maxConnections,
-	})
 }
 
 func newAgentMySQLCommand(a *app) *cobra.Command {
@@ -323,15 +251,9 @@ Branches cannot use non-transactional engines like MyISAM.
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat agent mysql --name payments \
       --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	newSQLFlags(a, cmd, openMySQL, agent.MinMySQLConnections, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
+	f := newAgentFlags(a, cmd)
+	f.sqlFlags(cmd, &f.spec.MySQL, agent.MinMySQLConnections, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
 	return cmd
-}
-
-func openMySQL(ctx context.Context, f *agentFlags) (agent.Store, error) {
-	return mysql.Open(ctx, mysql.Options{
-		Name: f.Name, DSN: f.dsn, Password: f.password, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
-		Work: sqlWork(f, mysql.Statements), AcceptLostCommits: f.acceptLostCommits, ClusterID: f.clusterID, MaxConnections: f.maxConnections,
-	})
 }
 
 // secretVariable holds the secret if --secret-file is not set.
@@ -353,16 +275,17 @@ process per name, and keep its --data-dir.
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
 	var o tcc.Options
-	f := newAgentFlags(a, cmd, func(ctx context.Context, _ *agentFlags) (agent.Store, error) { return tcc.Open(ctx, o) })
+	f := newAgentFlags(a, cmd)
+	f.open = func(ctx context.Context) (agent.Store, error) { return tcc.Open(ctx, o) }
 	f.dataDirFlag(cmd)
 	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
 	plain := cmd.Flags().Bool("allow-plain-http", false, "allow an unencrypted --url on another machine")
 	secretFile := cmd.Flags().String("secret-file", "", "file with the secret that signs calls to the service, at least 16 bytes (default: the secret itself, from $"+secretVariable+")")
 	secretText := cmd.Flags().String("http-secret", "", "the secret, if --secret-file is not set")
-	secret(cmd.Flags(), "http-secret", ".")
+	config.Secret(cmd.Flags(), "http-secret", ".")
 	hide(cmd.Flags(), "http-secret")
 	f.checkKind = func() (err error) {
-		o = tcc.Options{Name: f.Name, Dir: filepath.Join(*f.dataDir, "http"), URL: *serviceURL, NewIncarnation: f.newIncarnation, Logger: agent.Slog(f.Logger.Named("http"))}
+		o = tcc.Options{Name: f.Name, Dir: filepath.Join(*f.dataDir, "http"), URL: *serviceURL, NewIncarnation: f.spec.NewIncarnation, Logger: agent.Slog(f.Logger.Named("http"))}
 		if o.Secret, err = readSecret(*secretFile, *secretText); err != nil {
 			return err
 		}
@@ -393,10 +316,8 @@ func checkService(o tcc.Options, plain bool) error {
 	if err := cmp.Or(o.Validate(), err); err != nil {
 		return err
 	}
-	if u.Scheme == "http" && !plain && !isLoopback(u.Hostname()) {
+	if u.Scheme == "http" && !plain && !provision.IsLoopback(u.Hostname()) {
 		return fmt.Errorf("%s may be another machine, and http is not encrypted: use https, or --allow-plain-http", u.Host)
 	}
 	return nil
 }
-
-func isLoopback(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }

@@ -4,70 +4,16 @@ import (
 	"cmp"
 	"fmt"
 	"net"
-	"os"
 	"path/filepath"
-	"regexp"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/provision"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
-
-func newInitCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "init --nodes ID=host,…",
-		Short: "Create the credentials and configuration of a cluster on several machines",
-		Long: `Create a directory with a certificate authority (CA), credentials and a configuration file
-for each node, and the same for the operator admin. The nodes use the ports 7001 (gRPC),
-7101 (Raft) and 7201 (HTTP); edit their configuration files to change that.
-
-A host of the form POD.SERVICE.NAMESPACE.svc is a pod in Kubernetes. Its certificate also
-gets the Service's name, and both names in their shorter forms and with .cluster.local.
-
-The file signing-keys has the value of CONCORDAT_SIGNING_KEYS, a secret for all
-applications that call each other inside transactions. The nodes do not need it.
-
-Keep the directory private and back it up: it can issue any identity of the cluster.
-A cluster on one machine needs no init.`,
-		Example: "  concordat init --nodes n1=10.0.0.1,n2=10.0.0.2,n3=db3.example.com --dir production",
-	}
-	list := cmd.Flags().StringSlice("nodes", nil, "id and DNS name or IP address of every node, ID=host,…")
-	dir := cmd.Flags().String("dir", "concordat-cluster", "directory to create")
-	loadCA := caFlag(cmd)
-	cmd.RunE = func(*cobra.Command, []string) error {
-		nodes, err := parseInitNodes(*list)
-		if err != nil {
-			return usageErrorf("--nodes: %w", err)
-		}
-		path, err := filepath.Abs(*dir)
-		if err != nil {
-			return err
-		}
-		if entries, _ := os.ReadDir(path); len(entries) > 0 {
-			return fmt.Errorf("--dir: %s is not empty; choose another directory, or add identities with 'concordat cert issue'", path)
-		}
-		ca, err := loadCA()
-		if err != nil {
-			return err
-		}
-		if err := initCluster(auth.Directory(path), ca, nodes); err != nil {
-			return err
-		}
-		fmt.Fprintf(a.stdout, "Created %s. Keep it private and back it up.\n\n", path)
-		for _, n := range nodes {
-			fmt.Fprintf(a.stdout, "Copy node-%[1]s.pem and node-%[1]s.yaml to %[2]s and run there:\n  concordat server --config node-%[1]s.yaml --data-dir DIR\n", n.Name, n.Hosts[0])
-		}
-		fmt.Fprintln(a.stdout, "\nTo run the agents of your databases in the nodes, add --databases-file FILE to each command; see 'concordat server --help'.")
-		fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
-		_, err = fmt.Fprintf(a.stdout, "\nGive this secret to the applications that call each other inside transactions:\n  export %s=\"$(cat %s)\"\n",
-			signingKeysVariable, shellQuote(auth.Directory(path).SigningKeysFile()))
-		return err
-	}
-	return cmd
-}
 
 // caFlag adds --ca. The result loads that CA, or returns nil without the flag.
 func caFlag(cmd *cobra.Command) func() (*auth.CA, error) {
@@ -78,91 +24,6 @@ func caFlag(cmd *cobra.Command) func() (*auth.CA, error) {
 		}
 		return auth.LoadCA(*path)
 	}
-}
-
-// parseInitNodes parses entries of the form ID=host. The host is the first of a request's hosts.
-func parseInitNodes(list []string) (nodes []auth.Request, err error) {
-	if len(list) == 0 || len(list) > 9 {
-		return nil, fmt.Errorf("1 to 9 nodes as ID=host, got %d", len(list))
-	}
-	for _, text := range list {
-		id, host, found := strings.Cut(strings.TrimSpace(text), "=")
-		if !found {
-			return nil, fmt.Errorf("each must be ID=host, got %q", text)
-		}
-		r := auth.Request{Identity: auth.Node.Named(id), Hosts: slices.Concat(withKubernetesNames(host), auth.LoopbackHosts)}
-		if err := r.Validate(); err != nil {
-			return nil, err
-		}
-		if slices.ContainsFunc(nodes, func(n auth.Request) bool { return n.Name == id || n.Hosts[0] == host }) {
-			return nil, fmt.Errorf("each id and host once, got %s again", text)
-		}
-		nodes = append(nodes, r)
-	}
-	return nodes, nil
-}
-
-// podName matches the DNS name of a StatefulSet's pod: POD.SERVICE.NAMESPACE.svc, and perhaps the cluster's domain.
-var podName = regexp.MustCompile(`^([^.]+)\.([^.]+)\.([^.]+)\.svc(\..+)?$`)
-
-// withKubernetesNames returns hosts, followed by the other names under which Kubernetes resolves the pods among them
-// and their Service. A client that verifies host names may use any of these.
-func withKubernetesNames(hosts ...string) []string {
-	all := slices.Clone(hosts)
-	for _, host := range hosts {
-		parts := podName.FindStringSubmatch(host)
-		if parts == nil {
-			continue
-		}
-		pod, service, namespace, domain := parts[1], parts[2], "."+parts[3], cmp.Or(parts[4], ".cluster.local")
-		for _, suffix := range []string{"", namespace, namespace + ".svc", namespace + ".svc" + domain} {
-			all = append(all, pod+"."+service+suffix, service+suffix)
-		}
-	}
-	return all
-}
-
-const nodeConfig = `id: %q
-credentials: %q
-listen: %q
-raft-listen: %q
-http-listen: %q
-advertise: %q
-http-advertise: %q
-`
-
-// writeNodeConfig writes the configuration file of a node at its first host, followed by extra, unless the file exists.
-func writeNodeConfig(dir auth.Directory, n auth.Request, extra string) (path string, err error) {
-	path = filepath.Join(string(dir), "node-"+n.Name+".yaml")
-	if _, err := os.Stat(path); err == nil {
-		return "", nil
-	}
-	// Listen on all interfaces: a machine may resolve its own name to loopback, or be behind NAT.
-	host, at := n.Hosts[0], net.JoinHostPort
-	bind := when(isLoopback(host), host)
-	return path, os.WriteFile(path, fmt.Appendf(nil, nodeConfig+"%s", n.Name, filepath.Base(dir.File(n.Identity)),
-		at(bind, "7001"), at(bind, "7101"), at(bind, "7201"), at(host, "7001"), at(host, "7201"), extra), 0o600)
-}
-
-func initCluster(dir auth.Directory, ca *auth.CA, nodes []auth.Request) error {
-	if err := dir.CreateWith(ca); err != nil {
-		return err
-	}
-	if _, err := dir.SigningKeys(); err != nil {
-		return err
-	}
-
-	peers := mapped(nodes, func(n auth.Request) string { return n.Name + "=" + net.JoinHostPort(n.Hosts[0], "7101") })
-	addresses := mapped(nodes, func(n auth.Request) string { return net.JoinHostPort(n.Hosts[0], "7001") })
-	for _, n := range nodes {
-		if _, err := dir.Issue(n); err != nil {
-			return err
-		}
-		if _, err := writeNodeConfig(dir, n, fmt.Sprintf("peers: %q\n", strings.Join(peers, ","))); err != nil {
-			return err
-		}
-	}
-	return os.WriteFile(filepath.Join(string(dir), "admin.yaml"), fmt.Appendf(nil, "nodes: %q\ncredentials: .\n", strings.Join(addresses, ",")), 0o600)
 }
 
 func newCertCommand(a *app) *cobra.Command {
@@ -188,7 +49,7 @@ type certificate struct {
 // bindDirectory makes cmd call run with the directory of --credentials and print the files that run returns.
 func (a *app) bindDirectory(cmd *cobra.Command, run func(dir auth.Directory, args []string) ([]*auth.Credentials, error)) *cobra.Command {
 	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of the directory with the CA (default: concordat in the user's configuration directory)")
-	setting(cmd.Flags(), "credentials")
+	config.Setting(cmd.Flags(), "credentials")
 	return a.printing(cmd, func(args []string) (*output, error) {
 		dir, err := auth.Locate(a.credentials)
 		if err != nil {
@@ -229,7 +90,7 @@ A pod in Kubernetes gets further names, as with 'concordat init'.`,
 	cmd.Flags().StringSliceVar(&r.Hosts, "hosts", nil, "DNS names and IP addresses of a node or participant, for clients that verify host names, such as curl")
 	cmd.Flags().DurationVar(&r.Validity, "validity", auth.DefaultValidity, "how long the certificate is valid")
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
-		r.Identity, r.Hosts = auth.Role(args[0]).Named(args[1]), withKubernetesNames(r.Hosts...)
+		r.Identity, r.Hosts = auth.Role(args[0]).Named(args[1]), provision.WithKubernetesNames(r.Hosts...)
 		if err := cmp.Or(usageError(r.Validate()), checkValidity(r.Validity)); err != nil {
 			return nil, err
 		}
@@ -237,10 +98,10 @@ A pod in Kubernetes gets further names, as with 'concordat init'.`,
 		if err != nil || r.Role != auth.Node || len(r.Hosts) == 0 {
 			return []*auth.Credentials{c}, err
 		}
-		config, err := writeNodeConfig(dir, r, "")
-		if err == nil && config != "" {
+		file, err := provision.WriteNodeConfig(dir, r, "")
+		if err == nil && file != "" {
 			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the id and Raft address of a member:\n  concordat server --config %s --data-dir DIR --peers %s=%s,ID=HOST:PORT\n",
-				c.Path(), config, r.Hosts[0], filepath.Base(config), r.Name, net.JoinHostPort(r.Hosts[0], "7101"))
+				c.Path(), file, r.Hosts[0], filepath.Base(file), r.Name, net.JoinHostPort(r.Hosts[0], "7101"))
 			fmt.Fprintln(a.stderr, "If the other nodes have a --databases-file, copy it and its password files too, and add that flag.")
 		}
 		return []*auth.Credentials{c}, err

@@ -11,6 +11,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -63,7 +65,7 @@ func startFakeNode(t *testing.T, l *fakeNode) {
 	pb.RegisterClusterServer(s, l)
 	go s.Serve(listener)
 	t.Cleanup(s.Stop)
-	t.Setenv(nodesVariable, listener.Addr().String())
+	t.Setenv(config.NodesVariable, listener.Addr().String())
 }
 
 func TestUnknownOutcomePrintsTheID(t *testing.T) {
@@ -124,8 +126,8 @@ func TestLeaderOutOfReach(t *testing.T) {
 	leader := client.NodeStatus{Address: "n2:7001", Err: rpc.Errorf(rpc.ReasonUnreachable, "n2:7001 cannot be reached: no such host")}
 	for known, want := range map[string]string{"n2": "n2 is the leader but cannot be reached", "": "NO_LEADER"} {
 		follower.Status.Leader = known
-		s, err := newClusterStatus([]client.NodeStatus{follower, leader})
-		if got := s.text().String(); err != nil || !strings.Contains(got+fmt.Sprint(s.problem()), want) || !strings.HasSuffix(got, "\nn2:7001 cannot be reached: no such host\n") {
+		s, err := clusterstatus.New([]client.NodeStatus{follower, leader})
+		if got := clusterStatusText(s).String(); err != nil || !strings.Contains(got+fmt.Sprint(s.Problem()), want) || !strings.HasSuffix(got, "\nn2:7001 cannot be reached: no such host\n") {
 			t.Errorf("%s%v\nwant %q and why n2 does not answer", got, err, want)
 		}
 	}
@@ -133,11 +135,11 @@ func TestLeaderOutOfReach(t *testing.T) {
 
 // The nodes that a recovery has left behind can have a leader of their own.
 func TestStatusOfTwoTimelines(t *testing.T) {
-	s, err := newClusterStatus([]client.NodeStatus{
+	s, err := clusterstatus.New([]client.NodeStatus{
 		{Address: "a:1", Status: &pb.StatusResponse{Node: "n1", ClusterId: "c", Timeline: "t", Ready: true}},
 		{Address: "b:1", Status: &pb.StatusResponse{Node: "n2", ClusterId: "c", Ready: true}},
 	})
-	if problem := s.problem(); err != nil || !strings.Contains(fmt.Sprint(problem), "n1 at a:1 to cluster c as restored or recovered") {
+	if problem := s.Problem(); err != nil || !strings.Contains(fmt.Sprint(problem), "n1 at a:1 to cluster c as restored or recovered") {
 		t.Errorf("got %v, %v", problem, err)
 	}
 }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 )
 
 func writeConfig(t *testing.T, text string) {
@@ -35,23 +37,23 @@ func configured(t *testing.T, path string, env map[string]string, args ...string
 func TestEverySettingHasAVariableAndAKey(t *testing.T) {
 	t.Chdir(t.TempDir())
 	samples := map[string]string{"bool": "true", "duration": "7s", "stringSlice": "a,b"}
-	for _, cmd := range everyCommand(newRootCommand(quietApp())) {
-		settings := slices.DeleteFunc(settingsOf(cmd), func(f *pflag.Flag) bool { return f.Name == "config" })
+	for _, cmd := range config.EveryCommand(newRootCommand(quietApp())) {
+		settings := slices.DeleteFunc(config.SettingsOf(cmd), func(f *pflag.Flag) bool { return f.Name == "config" })
 		env, file := map[string]string{}, ""
 		for _, f := range settings {
-			env[variableOf(f.Name)] = cmp.Or(samples[f.Value.Type()], "7")
-			file += f.Name + ": " + env[variableOf(f.Name)] + "\n"
+			env[config.VariableOf(f.Name)] = cmp.Or(samples[f.Value.Type()], "7")
+			file += f.Name + ": " + env[config.VariableOf(f.Name)] + "\n"
 		}
 		writeConfig(t, file)
 		fromEnv, fromFile := configured(t, cmd.CommandPath(), env), configured(t, cmd.CommandPath(), map[string]string{"CONCORDAT_CONFIG": "c.yaml"})
 		for i, f := range settings {
-			variable := variableOf(f.Name)
+			variable := config.VariableOf(f.Name)
 			for source, got := range map[string]*pflag.Flag{variable: fromEnv.Flag(f.Name), fmt.Sprint("c.yaml:", i+1): fromFile.Flag(f.Name)} {
-				if flagValue(got) != env[variable] || sourceOf(got) != source {
-					t.Errorf("%s --%s is %s from %s, want %s from %s", cmd.CommandPath(), f.Name, got.Value, sourceOf(got), env[variable], source)
+				if flagValue(got) != env[variable] || config.SourceOf(got) != source {
+					t.Errorf("%s --%s is %s from %s, want %s from %s", cmd.CommandPath(), f.Name, got.Value, config.SourceOf(got), env[variable], source)
 				}
 			}
-			if serviceVariable.MatchString(variable + "=tcp://10.0.0.1:7001") {
+			if config.ServiceVariable.MatchString(variable + "=tcp://10.0.0.1:7001") {
 				t.Errorf("Kubernetes may set %s: rename the flag", variable)
 			}
 		}
@@ -124,10 +126,10 @@ func TestUnknownVariables(t *testing.T) {
 		"HTTP_NODES=https://n1": "", "TOKEN=hunter2": "", "CA=ca.pem": "", "HTTP_NODE=https://n1": "HTTP_NODES",
 	} {
 		t.Run(pair, func(t *testing.T) {
-			name, value, _ := strings.Cut(variablePrefix+pair, "=")
+			name, value, _ := strings.Cut("CONCORDAT_"+pair, "=")
 			t.Setenv(name, value)
 			got := run(t, "config", "print", "tx", "list").want(t, exitDone).stderr
-			warned := regexp.MustCompile(name + " is unknown.* " + variablePrefix + nearest).MatchString(got)
+			warned := regexp.MustCompile(name + " is unknown.* CONCORDAT_" + nearest).MatchString(got)
 			if warned != (nearest != "") || strings.Contains(got, value) {
 				t.Errorf("stderr is %q, want the nearest name %q", got, nearest)
 			}

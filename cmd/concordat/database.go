@@ -7,15 +7,14 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"regexp"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/participant/schema/myschema"
-	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 func newDatabaseCommand(a *app) *cobra.Command {
@@ -26,35 +25,17 @@ func newDatabaseCommand(a *app) *cobra.Command {
 	}, newDatabaseSetupCommand(a), newDatabaseDrainCommand(a), newDatabaseRemoveCommand(a))
 }
 
-// postgresDSN matches the start of a URL, or of key=value pairs. Any other DSN is for MariaDB or MySQL.
-var postgresDSN = regexp.MustCompile(`^(postgres(ql)?://|\s*\w+\s*=)`)
-
-func connectAdmin(ctx context.Context, dsn string) (schema.Admin, error) {
-	if postgresDSN.MatchString(dsn) {
-		return pgschema.Connect(ctx, dsn, pgschema.Current)
-	}
-
-	admin, err := myschema.Connect(ctx, dsn, myschema.Current)
-	isMalformed := err == myschema.ErrDSN // an error that wraps it names the mistake
-	if isMalformed || strings.HasPrefix(dsn, "mysql://") && err != nil {
-		err = errors.New("the DSN must have the form " + dsnForms)
-	}
-	return admin, err
-}
-
-const dsnForms = "postgres://USER:PASSWORD@HOST:PORT/DATABASE or, for MariaDB and MySQL, USER:PASSWORD@tcp(HOST:PORT)/DATABASE"
-
 // asAdministrator adds --admin-dsn to cmd, makes it call run with a session, and returns it.
 func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin) error) *cobra.Command {
-	dsn := cmd.Flags().String("admin-dsn", "", "an administrator's connection string for the application's database, "+dsnForms+"; with a password, set it in $CONCORDAT_ADMIN_DSN")
-	setting(cmd.Flags(), "admin-dsn")
-	secret(cmd.Flags(), "admin-dsn", withPassword)
+	dsn := cmd.Flags().String("admin-dsn", "", "an administrator's connection string for the application's database, "+dbadmin.DSNForms+"; with a password, set it in $CONCORDAT_ADMIN_DSN")
+	config.Setting(cmd.Flags(), "admin-dsn")
+	config.Secret(cmd.Flags(), "admin-dsn", config.WithPassword)
 
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if *dsn == "" {
-			return usageErrorf("--admin-dsn (or CONCORDAT_ADMIN_DSN): specify the database, as %s", dsnForms)
+			return usageErrorf("--admin-dsn (or CONCORDAT_ADMIN_DSN): specify the database, as %s", dbadmin.DSNForms)
 		}
-		admin, err := connectAdmin(cmd.Context(), *dsn)
+		admin, err := dbadmin.Connect(cmd.Context(), *dsn)
 		if err != nil {
 			return err
 		}

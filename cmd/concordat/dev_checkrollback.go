@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/rollbackcheck"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/subprocess"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -48,7 +49,7 @@ docs/guides/testing.md says what the check cannot see.`,
 			return nil, usageErrorf("--wait: must not be negative, got %s", *wait)
 		}
 		if len(a.nodes) == 0 { // the default is the address of a server
-			return nil, usageErrorf("%s is not set: start 'concordat dev', and load the variables that it prints into this shell", nodesVariable)
+			return nil, usageErrorf("%s is not set: start 'concordat dev', and load the variables that it prints into this shell", config.NodesVariable)
 		}
 
 		options := rollbackcheck.Options{

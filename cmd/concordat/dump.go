@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -81,7 +82,7 @@ func checkPauseLimit(limit time.Duration) error {
 
 // readConnections returns how to connect to each database of a --databases-file, sorted by name.
 func readConnections(ctx context.Context, file string) (list []dump.Database, _ error) {
-	specs, err := readDatabases(file, hclog.NewNullLogger())
+	specs, err := agentspec.ReadFile(file, hclog.NewNullLogger())
 	if err != nil {
 		return nil, usageError(err)
 	}
@@ -90,9 +91,9 @@ func readConnections(ctx context.Context, file string) (list []dump.Database, _ 
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(specs)) {
-		n := specs[name].(nodeAgent)
-		db := dump.Database{Participant: name, Postgres: n.postgres, MySQL: n.mysql}
-		if password := n.flags().password; password != nil {
+		n := specs[name].(agentspec.Spec)
+		db := dump.Database{Participant: name, Postgres: n.Postgres, MySQL: n.MySQL}
+		if password := n.PasswordSource(); password != nil {
 			if db.Password, err = password(ctx); err != nil {
 				return nil, prefixed(name, err)
 			}

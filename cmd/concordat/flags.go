@@ -5,14 +5,21 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -21,15 +28,6 @@ import (
 )
 
 const (
-	// nodesVariable is the environment variable with the default of --nodes.
-	nodesVariable = "CONCORDAT_NODES"
-	// operatorVariable has the credentials of the commands that are clients of the cluster. For them it takes precedence
-	// over CONCORDAT_CREDENTIALS, which the libraries read too. So one shell can serve an operator and an application.
-	operatorVariable = "CONCORDAT_OPERATOR_CREDENTIALS"
-	// httpNodesVariable tells the libraries the URLs of the nodes. This program does not read it.
-	httpNodesVariable = "CONCORDAT_HTTP_NODES"
-	// signingKeysVariable has the keys with which the libraries sign their headers. This program does not read it either.
-	signingKeysVariable = "CONCORDAT_SIGNING_KEYS"
 	// defaultNode is the default listen address of a node.
 	defaultNode = "127.0.0.1:7001"
 
@@ -55,7 +53,7 @@ func (a *app) audited(cmd *cobra.Command) *cobra.Command {
 func (a *app) clientFlags(cmd *cobra.Command) {
 	a.nodesFlags(cmd)
 	cmd.Flags().DurationVar(&a.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for the cluster's response")
-	setting(cmd.Flags(), "deadline")
+	config.Setting(cmd.Flags(), "deadline")
 }
 
 // withClient calls run with a new client and a context that expires after --deadline.
@@ -69,7 +67,7 @@ func (a *app) withClient(cmd *cobra.Command, run func(ctx context.Context, c *cl
 	}
 	c, err := client.New(a.addresses(), rpc.WithCredentials(creds))
 	if err != nil {
-		return nil, usageErrorf("--nodes (or %s): %w", nodesVariable, err)
+		return nil, usageErrorf("--nodes (or %s): %w", config.NodesVariable, err)
 	}
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(cmd.Context(), a.deadline)
@@ -96,7 +94,7 @@ func (a *app) hintIfNoNodeAnswers(ctx context.Context, creds *auth.Credentials) 
 	exists := func(n client.NodeStatus) bool { return rpc.ReasonOf(n.Err) != rpc.ReasonUnreachable }
 	if !slices.ContainsFunc(c.StatusAll(ctx), exists) && ctx.Err() == nil {
 		fmt.Fprint(a.stderr, line("concordat: warning: no node answers at %s; still trying. If the nodes are elsewhere, set --nodes or %s, "+
-			"or load the variables that 'concordat dev' has printed", strings.Join(a.addresses(), ", "), nodesVariable))
+			"or load the variables that 'concordat dev' has printed", strings.Join(a.addresses(), ", "), config.NodesVariable))
 	}
 }
 
@@ -104,8 +102,8 @@ func (a *app) hintIfNoNodeAnswers(ctx context.Context, creds *auth.Credentials) 
 func (a *app) nodesFlags(cmd *cobra.Command) {
 	a.tlsFlags(cmd)
 	cmd.Flags().StringSliceVar(&a.nodes, "nodes", nil,
-		"addresses of some or all nodes, host:port,… (default: $"+nodesVariable+", or "+defaultNode+")")
-	setting(cmd.Flags(), "nodes")
+		"addresses of some or all nodes, host:port,… (default: $"+config.NodesVariable+", or "+defaultNode+")")
+	config.Setting(cmd.Flags(), "nodes")
 }
 
 // addresses returns --nodes or, if it is empty, defaultNode.
@@ -127,7 +125,7 @@ func (a *app) checkNodes() (err error) {
 func (a *app) tlsFlags(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of a credentials file, of a directory with tls.crt, tls.key and ca.crt, or of one with a CA (default: concordat in the user's configuration directory)")
 	cmd.Flags().BoolVar(&a.insecure, "insecure", false, "turn TLS and access control off; all processes of a cluster must agree on this")
-	setting(cmd.Flags(), "credentials", "insecure")
+	config.Setting(cmd.Flags(), "credentials", "insecure")
 }
 
 // clientCredentials returns the credentials of a client command, or nil with --insecure.
@@ -160,3 +158,100 @@ func flagValue(f *pflag.Flag) string {
 
 // optionalArg returns the only argument, or "" if there is none.
 func optionalArg(args []string) string { return strings.Join(args, "") }
+
+// otlpFlag adds the flag --otlp-endpoint.
+func otlpFlag(flags *pflag.FlagSet, endpoint *string) {
+	flags.StringVar(endpoint, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: $"+config.OTLPVariable+", or no tracing)")
+	config.Secret(flags, "otlp-endpoint", config.WithPassword)
+}
+
+// daemonFlags adds the flags for logs and alerts, which nodes and participants share.
+func (a *app) daemonFlags(cmd *cobra.Command, webhook *string, repeat *time.Duration) {
+	flags := cmd.Flags()
+	flags.StringVar(&a.logLevel, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
+	flags.StringVar(&a.logFormat, "log-format", "text", "log format: text, or json for one object per line")
+	flags.StringVar(webhook, "alert-webhook", "", "URL to post alerts to in Alertmanager's format, such as http://host:9093/api/v2/alerts")
+	flags.DurationVar(repeat, "alert-repeat", *repeat, "how often to resend an active alert to --alert-webhook; it expires after four missed intervals")
+	config.Secret(flags, "alert-webhook", config.WithPassword)
+}
+
+// logger returns a logger that writes to stderr in the format of --log-format.
+func (a *app) logger(levelName string) (hclog.Logger, error) {
+	level := hclog.LevelFromString(levelName)
+	if level == hclog.NoLevel || level == hclog.Off {
+		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", levelName)
+	}
+	if a.logFormat != "text" && a.logFormat != "json" {
+		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
+	}
+	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: daemon.LogOutput(a.stderr), JSONFormat: a.logFormat == "json"}), nil
+}
+
+// serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them
+// until ctx is done. See auth.FindServer for the other arguments.
+func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
+	if a.insecure {
+		signal.Ignore(syscall.SIGHUP)
+		return nil, nil
+	}
+	creds, err := auth.FindServer(a.credentials, id, own, nodes)
+	if err != nil {
+		return nil, err
+	}
+	fields := []any{"file", creds.Path(), "identity", id.String(), "domain", creds.Self().Domain(), "expires", creds.Expires()}
+	if dir := auth.Directory(filepath.Dir(creds.Path())); dir.HasCA() && id.Role == auth.Node {
+		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
+	}
+	log.Info("credentials", fields...)
+	daemon.OnHangup(ctx, func() { creds.Reload() })
+	return creds, nil
+}
+
+// commandAfterDash accepts arguments only after --.
+func commandAfterDash(cmd *cobra.Command, args []string) error {
+	if len(args) > 0 && cmd.ArgsLenAtDash() != 0 {
+		return fmt.Errorf("write -- before the command, so that its flags are not taken for ours: -- %s", args[0])
+	}
+	return nil
+}
+
+// checkCommand returns a usage error unless args start with a program.
+func checkCommand(args []string) error {
+	if len(args) == 0 {
+		return usageErrorf("specify a command after --")
+	}
+	return checkProgram(args[0])
+}
+
+// checkProgram returns a usage error unless a program exists.
+func checkProgram(name string) error {
+	_, err := exec.LookPath(name)
+	return usageError(prefixed("the command cannot run", err))
+}
+
+const configUsage = "YAML `file` with settings; see 'concordat config --help'"
+
+// configure completes the parsed flags of cmd, and warns of misspelled variables.
+func (a *app) configure(cmd *cobra.Command) error {
+	if len(config.SettingsOf(cmd)) == 0 {
+		return nil
+	}
+	loadErr := config.Load(cmd, a.env) // first, because the log format is a setting
+
+	for _, warning := range config.UnknownVariables(cmd.Root()) {
+		if log, err := a.logger("warn"); err == nil && config.IsDaemon(cmd) {
+			log.Warn(warning)
+		} else {
+			fmt.Fprintln(a.stderr, "concordat: warning:", warning)
+		}
+	}
+	return usageError(loadErr)
+}
+
+// withSources adds to a usage error where its flags were set.
+func withSources(cmd *cobra.Command, err error) error {
+	if exitStatus(err) != exitUsage {
+		return err
+	}
+	return config.AddSources(cmd, err)
+}

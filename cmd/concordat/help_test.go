@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -25,7 +26,7 @@ func isGroup(cmd *cobra.Command) bool { return cmd.HasSubCommands() && cmd.Use =
 
 // Every command has a summary, checks its arguments and has valid examples.
 func TestEveryCommandHasHelp(t *testing.T) {
-	all := everyCommand(newRootCommand(quietApp()))
+	all := config.EveryCommand(newRootCommand(quietApp()))
 	if len(all) < 25 {
 		t.Errorf("only %d commands", len(all))
 	}
@@ -120,7 +121,7 @@ func TestEveryCommandHasAScript(t *testing.T) {
 	for line := range badUsage {
 		scripts = append(scripts, "exits 2 concordat "+line+"\n"...)
 	}
-	for _, cmd := range everyCommand(newRootCommand(quietApp())) {
+	for _, cmd := range config.EveryCommand(newRootCommand(quietApp())) {
 		if isGroup(cmd) {
 			continue
 		}
@@ -234,7 +235,7 @@ var badUsage = map[string]string{
 
 func TestBadUsage(t *testing.T) {
 	t.Chdir(t.TempDir())
-	t.Setenv(nodesVariable, freeAddress(t))
+	t.Setenv(config.NodesVariable, freeAddress(t))
 	for name, text := range map[string]string{"odd.json": `{"brunches": []}`, "short": "short", "good": "only they know this secret"} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -270,17 +271,4 @@ func TestServerChecksItsFlags(t *testing.T) {
 		server(t, "--peers", "n2=192.0.2.1:7101").want(t, exitError, "--credentials", "concordat init", "--insecure")
 		run(t, "agent", "kv", "--name", "a", "--data-dir", t.TempDir(), "--nodes", "192.0.2.1:7001").want(t, exitError, "--credentials")
 	})
-}
-
-func TestPasswordFileIsReread(t *testing.T) {
-	f := &agentFlags{dsn: "x", maxBranches: 1, passwordFile: filepath.Join(t.TempDir(), "password")}
-	_ = f.checkDatabase() // the file does not exist yet
-	for _, want := range []string{"old", "rotated"} {
-		if err := os.WriteFile(f.passwordFile, []byte(want+"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := f.password(t.Context()); got != want {
-			t.Errorf("got %q, %v; want %q", got, err, want)
-		}
-	}
 }

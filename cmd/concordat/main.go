@@ -7,8 +7,6 @@ import (
 	"io"
 	"os"
 	"os/signal"
-	"runtime"
-	"runtime/debug"
 	"strings"
 	"syscall"
 	"time"
@@ -16,8 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/codes"
 
-	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/rpc"
 )
 
@@ -29,7 +26,6 @@ type app struct {
 	stderr io.Writer
 	env    func(string) string // os.Getenv, except in tests
 
-	config      string
 	credentials string
 	insecure    bool
 	nodes       []string
@@ -98,10 +94,10 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 	section("Control access", newCertCommand(a), newAccessCommand(a), newTokenCommand(a), newAuditCommand(a))
 	group(root, newVersionCommand(a))
 
-	for _, cmd := range everyCommand(root) {
-		if len(settingsOf(cmd)) > 0 {
-			cmd.Flags().StringVar(&a.config, "config", "", configUsage)
-			setting(cmd.Flags(), "config")
+	for _, cmd := range config.EveryCommand(root) {
+		if len(config.SettingsOf(cmd)) > 0 {
+			cmd.Flags().String("config", "", configUsage)
+			config.Setting(cmd.Flags(), "config")
 		}
 	}
 	root.SilenceErrors, root.SilenceUsage = true, true
@@ -205,28 +201,4 @@ func (a *app) report(cmd *cobra.Command, err error) int {
 		fmt.Fprintf(a.stderr, "Run '%s --help' for usage.\n", cmd.CommandPath())
 	}
 	return status
-}
-
-func newVersionCommand(a *app) *cobra.Command {
-	return a.printing(&cobra.Command{
-		Use:     "version",
-		Short:   "Print the version of this program",
-		Example: "  concordat version -o json",
-	}, func([]string) (*output, error) {
-		version, commit := node.Version(), commit()
-		return show(object{"version": version, "commit": commit, "go": runtime.Version(), "max_cluster_version": fsm.MaxVersion},
-			line("concordat %s (commit %s, %s, cluster versions up to %d)", version, dash(commit), runtime.Version(), fsm.MaxVersion)), nil
-	})
-}
-
-// commit returns the VCS revision of the build, or "".
-func commit() string {
-	if info, ok := debug.ReadBuildInfo(); ok {
-		for _, s := range info.Settings {
-			if s.Key == "vcs.revision" {
-				return s.Value
-			}
-		}
-	}
-	return ""
 }

@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -70,7 +71,7 @@ func freeAddress(t testing.TB) string {
 // leave no goroutine behind.
 func TestServicesStopGracefully(t *testing.T) {
 	address, metrics := freeAddress(t), freeAddress(t)
-	t.Setenv(nodesVariable, address)
+	t.Setenv(config.NodesVariable, address)
 	start := func(args ...string) {
 		ctx, cancel := context.WithCancel(context.Background())
 		status := make(chan int, 1)

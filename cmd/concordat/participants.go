@@ -1,31 +1,14 @@
 package main
 
 import (
-	"bufio"
-	"cmp"
 	"context"
-	"fmt"
-	"io"
-	"os"
-	"slices"
-	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
 	"github.com/concordat-tx/concordat/internal/explain"
-	"github.com/concordat-tx/concordat/internal/retry"
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-)
-
-// Participant states in the registry.
-const (
-	stateQuarantined = "quarantined"
-	stateDraining    = "draining"
-	stateRemoved     = "removed"
 )
 
 func newParticipantsCommand(a *app) *cobra.Command {
@@ -58,25 +41,10 @@ func participantsText(list ...*pb.ParticipantInfo) *text {
 	t := table("NAME", "KIND", "STATE", "REACHABLE", "UNFINISHED", "UNDELIVERED", "ENDPOINTS", "INCARNATION")
 	for _, p := range list {
 		incarnation := p.GetIncarnation() + explain.IfSet(" (restarted with %s)", p.GetPendingIncarnation())
-		reachable := when(p.GetState() != stateRemoved, yesNo(p.GetReachable())+when(notAdmitted(p), " (not admitted: see doctor)"))
-		t.row(p.GetName(), p.GetKind(), p.GetState(), reachable, p.GetUnfinished(), p.GetUndelivered(), endpointsText(p), incarnation)
+		reachable := when(p.GetState() != registry.StateRemoved, yesNo(p.GetReachable())+when(registry.NotAdmitted(p), " (not admitted: see doctor)"))
+		t.row(p.GetName(), p.GetKind(), p.GetState(), reachable, p.GetUnfinished(), p.GetUndelivered(), registry.EndpointsText(p), incarnation)
 	}
 	return t
-}
-
-// endpointsText lists the endpoints, each with the problem that the leader found there.
-func endpointsText(p *pb.ParticipantInfo) string {
-	list := slices.Clone(p.GetEndpoints())
-	for _, e := range p.GetEndpointStates() {
-		if i := slices.Index(list, e.GetAddress()); i >= 0 && e.GetProblem() != "" {
-			list[i] += " (" + problemText(e) + ")"
-		}
-	}
-	return cmp.Or(strings.Join(list, ", "), "(none since the restore)")
-}
-
-func problemText(e *pb.EndpointState) string {
-	return e.GetProblem() + ", for " + explain.SecondsText(e.GetProblemSeconds())
 }
 
 func newParticipantsAddCommand(a *app) *cobra.Command {
@@ -103,7 +71,7 @@ keep the registered endpoints.`,
 			return nil, usageErrorf("--endpoint: specify the address of participant %s, host:port", args[0])
 		}
 		if len(*endpoints) == 0 {
-			p, err := findParticipant(ctx, c, args[0])
+			p, err := registry.Find(ctx, c, args[0])
 			if err != nil {
 				return nil, err
 			}
@@ -114,20 +82,6 @@ keep the registered endpoints.`,
 		p, err := c.AddParticipant(ctx, &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, AcceptIncarnation: *accept, Join: *join})
 		return show(p, participantsText(p)), err
 	})
-}
-
-// findParticipant returns the registry entry with the given name.
-func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
-	all, err := c.ListParticipants(ctx)
-	if err != nil {
-		return nil, err
-	}
-	for _, p := range all {
-		if p.GetName() == name {
-			return p, nil
-		}
-	}
-	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
 func newParticipantsAcknowledgeCommand(a *app) *cobra.Command {
@@ -151,129 +105,4 @@ participant is faulty or compromised: revoke and remove it instead.`,
 		p, err := c.AcknowledgeClaim(ctx, &pb.AcknowledgeClaimRequest{Name: args[0], LiftQuarantine: *lift})
 		return show(p, line("Acknowledged. Participant %s is %s.", p.GetName(), p.GetState())), err
 	})
-}
-
-func newParticipantsRemoveCommand(a *app) *cobra.Command {
-	cmd := a.audited(&cobra.Command{
-		Use:   "remove NAME",
-		Short: "Remove a participant once its transactions have finished",
-		Long: `Stop sending new transactions to a participant, and remove it once its last branch is
-settled. Until then its state is draining, and the command lists its unfinished
-transactions. If --wait expires first, the exit status is 4 and the drain continues.
-A removed participant cannot register itself again; 'concordat participants add' can.
-
---give-up aborts the participant's undecided transactions, and stops waiting for it to
-acknowledge decisions. Its data may then disagree with that of other participants, and
-an operator must acknowledge each affected transaction.
-Confirm by typing the participant's name, or with --yes.
-
---endpoint removes only an address that is no longer used. The participant stays
-registered, and its last endpoint cannot be removed.`,
-		Example: `  concordat participants remove seats
-  concordat participants remove seats --wait 1m
-  concordat participants remove seats --give-up --reason 'disk lost' --yes
-  concordat participants remove payments --endpoint 127.0.0.1:7312`,
-		Args: cobra.ExactArgs(1),
-	})
-	a.clientFlags(cmd)
-	giveUp := cmd.Flags().Bool("give-up", false, "stop waiting for the participant to acknowledge decisions; its data may become inconsistent")
-	yes := cmd.Flags().Bool("yes", false, "skip the confirmation prompt of --give-up")
-	wait := cmd.Flags().Duration("wait", 0, "how long to wait for the participant to drain (default: do not wait)")
-	endpoints := cmd.Flags().StringSlice("endpoint", nil, "remove only this endpoint, host:port (may be repeated)")
-	return a.printing(cmd, func(args []string) (*output, error) {
-		switch {
-		case *wait < 0:
-			return nil, usageErrorf("--wait: must be at least 0, got %s", *wait)
-		case len(*endpoints) > 0 && *giveUp:
-			return nil, usageErrorf("--endpoint and --give-up cannot be used together")
-		case *yes && !*giveUp:
-			return nil, usageErrorf("--yes: only with --give-up")
-		case *giveUp && !*yes:
-			if err := a.confirmGiveUp(args[0]); err != nil {
-				return nil, err
-			}
-		}
-		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
-			p, err := c.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: args[0], GiveUp: *giveUp, Endpoints: *endpoints})
-			if p.GetState() == stateDraining {
-				p, err = a.awaitDrain(cmd.Context(), c, args[0], *wait)
-			}
-			out := show(p, participantsText(p))
-			if p.GetState() == stateDraining {
-				out.note = line("%s gets no new transactions and will be removed when these are settled. Use 'concordat tx explain ID' for details,\n"+
-					"'concordat tx retry --participant %[1]s' to retry now, or --give-up if it is permanently lost.", args[0])
-				if *wait > 0 {
-					out.err = rpc.Errorf(rpc.ReasonDeadline, "participant %s did not drain within %s", args[0], *wait)
-				}
-			}
-			return out, err
-		})
-	})
-}
-
-// confirmGiveUp prompts the user to type the participant's name.
-func (a *app) confirmGiveUp(name string) error {
-	file, ok := a.stdin.(*os.File)
-	if !ok || !term.IsTerminal(int(file.Fd())) {
-		return usageErrorf("--yes: required without a terminal to give up the branches of %s; its data may become inconsistent", name)
-	}
-	fmt.Fprintf(a.stderr, "The cluster will stop waiting for %s to acknowledge decisions. Its data may become\n"+
-		"inconsistent. Type the name of the participant to continue: ", name)
-	typed, err := bufio.NewReader(file).ReadString('\n')
-	if err != nil && err != io.EOF {
-		return fmt.Errorf("read the answer: %w", err)
-	}
-	if typed = strings.TrimSpace(typed); typed != name {
-		return fmt.Errorf("not confirmed: %q is not %q; nothing was changed", typed, name)
-	}
-	return nil
-}
-
-const (
-	drainPollInterval = 300 * time.Millisecond
-	drainShown        = 5 // unfinished transactions to list during a drain
-)
-
-// awaitDrain prints the participant's unfinished transactions on stderr until it is removed or wait expires. It
-// returns the participant's last state.
-func (a *app) awaitDrain(ctx context.Context, c *client.Client, name string, wait time.Duration) (*pb.ParticipantInfo, error) {
-	for end, previous := time.Now().Add(wait), ""; ; {
-		pollCtx, cancel := context.WithTimeout(ctx, a.deadline)
-		p, status, err := drainStatus(pollCtx, c, name)
-		cancel()
-		if err != nil || p.GetState() != stateDraining {
-			return p, err
-		}
-		if status != previous {
-			previous = status
-			fmt.Fprint(a.stderr, status)
-		}
-		if !time.Now().Before(end) {
-			return p, nil
-		}
-		if err := retry.Sleep(ctx, drainPollInterval); err != nil {
-			return nil, err
-		}
-	}
-}
-
-// drainStatus returns a participant, and a text with the oldest transactions that block its drain.
-func drainStatus(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, string, error) {
-	p, err := findParticipant(ctx, c, name)
-	if err != nil {
-		return nil, "", err
-	}
-	resp, err := c.List(ctx, &pb.ListRequest{Participant: name, Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
-	if err != nil {
-		return nil, "", err
-	}
-	left := resp.GetTransactions()
-	t := line("%s is draining: %d unfinished%s", name, p.GetUnfinished(), when(!p.GetReachable(), ", and it does not answer"))
-	for _, txn := range left {
-		t.line("  %s %s", txn.GetId(), explain.StateName(txn.GetState()))
-	}
-	if more := int(p.GetUnfinished()) - len(left); more > 0 && len(left) > 0 {
-		t.line("  and %d more", more)
-	}
-	return p, t.String(), nil
 }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 )
 
 var update = flag.Bool("update", false, "rewrite docs/reference/cli.md and the expectations of the scripts")
@@ -56,7 +58,7 @@ func reference(t *testing.T) string {
 	t.Helper()
 	var b strings.Builder
 	b.WriteString(referenceHead)
-	commands := slices.DeleteFunc(everyCommand(newRootCommand(quietApp())), isGroup)
+	commands := slices.DeleteFunc(config.EveryCommand(newRootCommand(quietApp())), isGroup)
 
 	b.WriteString("## Commands\n\nThe last column names what `-o json` prints. A second name is that of each line of `-o jsonl`.\n\n")
 	b.WriteString("| command | what it does | JSON |\n|---|---|---|\n")
@@ -121,8 +123,8 @@ func flagsOf(cmd *cobra.Command) (rows []flagRow) {
 			name = "-" + f.Shorthand + ", " + name
 		}
 		name = "`" + name + "`"
-		if slices.Contains(settingsOf(cmd), f) {
-			name += "<br>`" + variableOf(f.Name) + "`"
+		if slices.Contains(config.SettingsOf(cmd), f) {
+			name += "<br>`" + config.VariableOf(f.Name) + "`"
 		}
 		if isZero := slices.Contains([]string{"", "[]", "false", "0", "0s"}, f.DefValue); !isZero {
 			usage += " (default: " + f.DefValue + ")"

@@ -23,6 +23,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/kv"
@@ -127,7 +128,7 @@ func (s *fixture) params(dir string) testscript.Params {
 		UpdateScripts:       *update,
 		Cmds:                commands,
 		Setup: func(env *testscript.Env) error {
-			env.Setenv(nodesVariable, strings.Join(s.Addresses(), ","))
+			env.Setenv(config.NodesVariable, strings.Join(s.Addresses(), ","))
 			env.Setenv(auth.Variable, string(s.Credentials))
 			env.Setenv("PATH", filepath.Dir(cluster.Program("concordat"))+string(os.PathListSeparator)+env.Getenv("PATH"))
 			env.Values["resources"] = map[string]any{}

@@ -7,13 +7,8 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"os/signal"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
-	"syscall"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/spf13/cobra"
@@ -21,9 +16,9 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/internal/explain"
-	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -49,25 +44,6 @@ user's configuration directory. For several machines, see 'concordat init'.
 	})
 }
 
-func newClusterReplaceCommand(a *app) *cobra.Command {
-	return a.nodeCommand(&cobra.Command{
-		Use:   "replace NODE ADDRESS --id ID --data-dir DIR --raft-listen host:port",
-		Short: "Run a new node in the place of a member",
-		Long: `Run a new node, with the flags of 'concordat server', and remove the member NODE. ADDRESS
-is the gRPC address of any other member. To restart the new node, use 'concordat server',
-which also completes an interrupted replacement.
-
-If --id is NODE, the old process must be stopped. Use this when its data is lost, damaged
-or outdated. Existing data moves to a subdirectory previous-TIME of --data-dir. The
-certificates of NODE stay valid: if the old one may be in other hands, issue a new one
-and revoke the old serial number.
-With another --id, NODE is removed and revoked as soon as the new node votes, and exits.`,
-		Example: `  concordat cluster replace n3 127.0.0.1:7001 --id n3 --data-dir data/n3 \
-      --listen 127.0.0.1:7003 --raft-listen 127.0.0.1:7103 --http-listen 127.0.0.1:7203`,
-		Args: cobra.ExactArgs(2),
-	})
-}
-
 // nodeCommand makes cmd run a node, and returns it. Its arguments, if any, are NODE and ADDRESS: the member to
 // replace, and a member through which to join.
 func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
@@ -89,7 +65,7 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
 			return usageError(err)
 		}
-		return serverError(cmp.Or(cfg.Validate(), checkOTLP(f.otlp)))
+		return serverError(cmp.Or(cfg.Validate(), daemon.CheckOTLP(f.otlp)))
 	}
 	cmd.RunE = func(_ *cobra.Command, args []string) error { return serverError(f.run(a, cmd, args)) }
 	return cmd
@@ -105,7 +81,7 @@ type serverFlags struct {
 	wan                bool
 }
 
-// define defines the flags of a node. Each is also a variable and a key of the configuration file; see settingsOf.
+// define defines the flags of a node. Each is also a variable and a key of the configuration file; see config.SettingsOf.
 // node.DefaultConfig has the defaults, and node.Config.Validate the bounds.
 func (f *serverFlags) define(flags *pflag.FlagSet) {
 	cfg, l := &f.cfg, &f.cfg.Limits
@@ -192,13 +168,13 @@ func (f *serverFlags) advertiseRaft() error {
 
 // run runs the node. If the node needs to be replaced, the error ends in the command for that.
 func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
-	becomeDaemon()
-	relaxTimers()
+	daemon.Init()
+	daemon.RelaxTimers()
 	ctx, cfg, member := cmd.Context(), f.cfg, ""
 	if len(args) > 0 {
 		cfg.Replaces, member = args[0], args[1]
 	}
-	stopTracing, err := exportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
+	stopTracing, err := daemon.ExportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
 	if err != nil {
 		return err
 	}
@@ -210,7 +186,7 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	if cfg.Credentials, err = a.serverCredentials(ctx, cfg.Logger, auth.Node.Named(cfg.Cluster.NodeID), own, peers); err != nil {
 		return err
 	}
-	onHangup(ctx, func() {
+	daemon.OnHangup(ctx, func() {
 		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
 			cfg.Logger.Error("cannot reload the list of databases; keeping the previous one", "error", err)
 		}
@@ -271,87 +247,25 @@ func serverError(err error) error {
 	return prefixed("server", err)
 }
 
-// replaceAdvice returns lines with the commands that replace the node that cmd runs, after it has failed with err.
-// member is the gRPC address of another member, if one is known.
-func (a *app) replaceAdvice(cmd *cobra.Command, id, member string, err error) string {
-	if refused, ok := errors.AsType[*cluster.RefusedError](err); ok {
-		member = refused.RPCAddress
-	}
-	intro := "Otherwise, run this in place of the node's command:"
-	if member == "" {
-		intro, member = "Otherwise, run this in place of the node's command, with the gRPC address of another member:", "ADDRESS"
-	}
-	words := []string{"concordat cluster replace", id, shellQuote(explain.Printable(member))}
-	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line
-		words = append(words, "--"+f.Name+"="+shellQuote(flagValue(f)))
-	})
+const databasesFileUsage = "YAML `file` that lists the databases whose agents run inside the node; see 'concordat server --help'"
 
-	lines := []string{
-		"If a majority of the nodes has lost its data, see 'concordat cluster recover --help' instead.",
-		"In Kubernetes, or wherever the node's command is fixed, it joins at a restart if its --peers name a member. " +
-			"First give it an empty data directory, if it has none, and then run this as an operator on your own machine:",
-		"  concordat cluster remove " + id,
-	}
-	if !a.insecure {
-		lines = append(lines, "  concordat access reinstate node/"+id)
-	}
-	lines = append(lines, intro, "  "+strings.Join(words, " "))
-	return strings.Join(lines, "\n")
-}
+const databasesFileHelp = `The node runs an agent for each database in --databases-file. Give all nodes the same
+file. SIGHUP reloads it. A database that is down does not keep the node from starting.
+  seats:
+    postgres: postgres://concordat_agent@db1/seats
+    password-file: seats.password
+  payments:
+    mysql: concordat_agent@tcp(db2)/payments
+    password-env: PAYMENTS_PASSWORD
+An entry may also have allow-sql, max-branches, max-connections and
+accept-lost-commits, which mean the same as the flags of
+'concordat agent postgres'.`
 
-var shellSafe = regexp.MustCompile(`^[\w./:,=@-]+$`)
-
-func shellQuote(word string) string {
-	if shellSafe.MatchString(word) {
-		return word
+// loadDatabases gives host the entries of file. After an error, host keeps the agents that it has.
+func loadDatabases(host *agent.Host, file string, log hclog.Logger) error {
+	specs, err := agentspec.ReadFile(file, log)
+	if err == nil {
+		host.Set(specs)
 	}
-	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-}
-
-// becomeDaemon prepares this process to run a node or a participant.
-func becomeDaemon() {
-	tuneGC()
-	localcluster.ExitWithParent() // if the demo or concordat-conform has started it
-}
-
-// daemonFlags adds the flags for logs and alerts, which nodes and participants share.
-func (a *app) daemonFlags(cmd *cobra.Command, webhook *string, repeat *time.Duration) {
-	flags := cmd.Flags()
-	flags.StringVar(&a.logLevel, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
-	flags.StringVar(&a.logFormat, "log-format", "text", "log format: text, or json for one object per line")
-	flags.StringVar(webhook, "alert-webhook", "", "URL to post alerts to in Alertmanager's format, such as http://host:9093/api/v2/alerts")
-	flags.DurationVar(repeat, "alert-repeat", *repeat, "how often to resend an active alert to --alert-webhook; it expires after four missed intervals")
-	secret(flags, "alert-webhook", withPassword)
-}
-
-// logger returns a logger that writes to stderr in the format of --log-format.
-func (a *app) logger(levelName string) (hclog.Logger, error) {
-	level := hclog.LevelFromString(levelName)
-	if level == hclog.NoLevel || level == hclog.Off {
-		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", levelName)
-	}
-	if a.logFormat != "text" && a.logFormat != "json" {
-		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
-	}
-	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: logOutput(a.stderr), JSONFormat: a.logFormat == "json"}), nil
-}
-
-// serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them
-// until ctx is done. See auth.FindServer for the other arguments.
-func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
-	if a.insecure {
-		signal.Ignore(syscall.SIGHUP)
-		return nil, nil
-	}
-	creds, err := auth.FindServer(a.credentials, id, own, nodes)
-	if err != nil {
-		return nil, err
-	}
-	fields := []any{"file", creds.Path(), "identity", id.String(), "domain", creds.Self().Domain(), "expires", creds.Expires()}
-	if dir := auth.Directory(filepath.Dir(creds.Path())); dir.HasCA() && id.Role == auth.Node {
-		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
-	}
-	log.Info("credentials", fields...)
-	onHangup(ctx, func() { creds.Reload() })
-	return creds, nil
+	return err
 }

@@ -22,6 +22,8 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/cluster/backup"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dev"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/doctor"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -177,7 +179,7 @@ var shapes = sync.OnceValue(func() []shape {
 			{"findings", "list of Finding", "Most severe first. FINE findings appear only with --all."},
 			{"looked_at", "number", "The number of checks."},
 		}},
-		{"Finding", "The result of one check.", &finding{}},
+		{"Finding", "The result of one check.", &doctor.Finding{}},
 		{"Database", "The server that a participant's database is on.", &pb.DatabaseInfo{}},
 		{"LostCommits", "The commits that a database has lost.", &pb.ListLostCommitsResponse{}},
 		{"LostCommit", "A committed transaction of which a database lacks its part.", &pb.LostCommit{}},
@@ -191,7 +193,7 @@ var shapes = sync.OnceValue(func() []shape {
 			{"key", "string", ""}, {"exists", "boolean", ""},
 			{"value", "any JSON", "Absent if the key does not exist." + optional},
 		}},
-		{"Dev", "What dev prints when it is ready, always on one line.", &devReady{}},
+		{"Dev", "What dev prints when it is ready, always on one line.", &dev.Ready{}},
 		{"RollbackCheck", "The result of a rollback check.", &pb.RollbackCheck{}},
 		{"Version", "This program.", []field{
 			{"version", "string", ""}, {"commit", "string", ""}, {"go", "string", ""},

@@ -1,5 +1,5 @@
-// Package subprocess runs a user's command in the foreground, as a shell would. The command stays in this process
-// group, so that a debugger or a test runner can use the terminal.
+// Package subprocess runs a user's command. Run keeps it in the foreground, as a shell would, so that a debugger or a
+// test runner can use the terminal. RunInGroup isolates it, so that it can be ended with all its children.
 package subprocess
 
 import (

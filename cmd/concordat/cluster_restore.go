@@ -1,0 +1,93 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/cluster/backup"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/auth"
+)
+
+func newClusterRestoreCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "restore FILE --id ID --data-dir DIR",
+		Short: "Create the first node of a cluster from a backup, if only the nodes are lost",
+		Long: `Verify a backup and write it to an empty data directory, as a new generation of its
+cluster. Run this for one node only; the others start empty and join it. All decisions
+since the backup are lost, so prefer 'concordat cluster recover' if any node has its data.
+FILE may be - for standard input. --config takes the node's file. If root runs the command,
+the new files get the owner of the directory. It refuses a node whose id or certificate
+(--credentials) the backup has revoked.
+
+The restored cluster calls no participant until that participant registers with it.
+Branches that the backup cannot decide stay prepared for an operator: see docs/operate/backup.md.`,
+		Example: `  concordat cluster restore monday.backup --id n1 --data-dir data/n1
+  concordat cluster restore - --config node-n1.yaml --data-dir data/n1 < monday.backup`,
+		Args: cobra.ExactArgs(1),
+	})
+	id := cmd.Flags().String("id", "", "id of the node")
+	dir := cmd.Flags().String("data-dir", "", "the node's data directory; it must not hold the data of a cluster")
+	config.NodeSetting(cmd.Flags(), "id", "data-dir")
+	a.tlsFlags(cmd)
+	return a.printing(cmd, func(args []string) (*output, error) {
+		if *id == "" || *dir == "" {
+			return nil, usageErrorf("specify the node with --id and --data-dir")
+		}
+		state, sum, err := a.readBackup(args[0])
+		if err == nil {
+			err = a.checkNotRevoked(state.Policy(), *id)
+		}
+		if err == nil {
+			err = backup.Restore(state, *dir, *id, a.reason)
+		}
+		return show(sum, backupText(sum).line(`Restored to %s as generation %d. To replace the original cluster:
+  1. Make sure that its nodes stay stopped.
+  2. Start %s with 'concordat server', then the other nodes with empty data directories.
+  3. Repeat the revocations and grants that you made after the backup. Revoke the nodes that will not return.
+  4. Restart every separate participant with these nodes in --nodes. For each database in the
+     nodes' --databases-file, run the 'concordat participants add' that 'concordat doctor' prints.
+  5. Run 'concordat participants prepared --needs-operator' and 'concordat tx list --state preparing --all',
+     and decide what they list with 'concordat tx resolve'.`, *dir, sum.Generation+1, *id)), err
+	})
+}
+
+// checkNotRevoked returns an error if policy revokes the certificate with which a node will run. That node would start
+// and lead, but every other process would refuse it as soon as it had received the policy.
+func (a *app) checkNotRevoked(policy *fsm.Policy, nodeID string) error {
+	isSerial := func(revoked string) bool { return !strings.Contains(revoked, "/") } // an identity is ROLE/NAME
+	if a.insecure || !slices.ContainsFunc(policy.Revoked, isSerial) {
+		return nil
+	}
+
+	node := auth.Node.Named(nodeID)
+	path, err := auth.Locate(a.credentials)
+	if err != nil {
+		return err
+	}
+	if dir := auth.Directory(path); dir.HasCA() {
+		path = dir.File(node)
+		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
+			return nil // the node will issue a new certificate when it starts
+		}
+	}
+
+	creds, err := auth.Load(path)
+	switch {
+	case err != nil:
+	case creds.Self().Identity != node:
+		err = fmt.Errorf("%s is that of %s", path, creds.Self().Identity)
+	case policy.IsRevoked(creds.Self().Serial()):
+		return fmt.Errorf("the certificate in %s (serial number %s) is revoked in this cluster, so no node or participant would accept it: "+
+			"replace the file with one from 'concordat cert issue node %s'", creds.Path(), creds.Self().Serial(), nodeID)
+	default:
+		return nil
+	}
+	return usageErrorf("--credentials: specify the file of %s, because this cluster has revoked certificates and it may be one of them: %w", node, err)
+}

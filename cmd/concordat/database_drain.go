@@ -1,0 +1,140 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/subprocess"
+	"github.com/concordat-tx/concordat/participant/schema"
+)
+
+const maxDrainTimeout = time.Hour
+
+// databaseDrain is one run of the command database drain.
+type databaseDrain struct {
+	*app
+	timeout    time.Duration
+	keepClosed bool
+	command    []string // the operator's program and its arguments; may be empty
+}
+
+func newDatabaseDrainCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "drain --admin-dsn DSN [-- COMMAND [ARGUMENT...]]",
+		Short: "Stop new branches in a database for some seconds, wait for the open ones, and run a command",
+		Long: `Make a moment in which a database has no branch, as planned maintenance needs it.
+
+Branches that begin from now on get a conflict. Not every caller retries that: see
+docs/operate/maintenance.md. The earlier ones are named, and may finish. When all have
+committed or rolled back, COMMAND runs, if there is one. Then the database takes branches
+again. Local transactions go on throughout.
+
+If --timeout expires, or this program is interrupted or loses its terminal, it ends COMMAND
+with its child processes, reopens the database, and fails. It also fails if COMMAND does.
+It cannot end work on another machine, of another user, or in a new session, as behind ssh,
+sudo or setsid. COMMAND cannot read from the terminal.
+
+If COMMAND replaces or restarts this server, or ends our session there, add --keep-closed.
+Once COMMAND has started, this server then stays closed even if COMMAND fails or this program
+is killed: until it restarts, or you repeat 'concordat database setup' with its first flags.`,
+		Example: `  concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop'
+  concordat database drain --admin-dsn postgres://blue/bank --keep-closed -- ./switch-to-green`,
+	}
+	d := &databaseDrain{app: a}
+	cmd.Flags().DurationVar(&d.timeout, "timeout", 30*time.Second, "limit for the wait and the command together; at most 1h")
+	cmd.Flags().BoolVar(&d.keepClosed, "keep-closed", false, "leave this server closed afterwards, until it restarts or is set up again")
+
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		d.command = args
+		if d.timeout <= 0 || d.timeout > maxDrainTimeout {
+			return fmt.Errorf("--timeout: must be more than 0 and at most 1h, got %s", d.timeout)
+		}
+		return commandAfterDash(cmd, args)
+	}
+	return asAdministrator(cmd, d.run)
+}
+
+// checkPrograms keeps a typo in the command from costing a drain, or closing the server.
+func (d *databaseDrain) checkPrograms() error {
+	if len(d.command) == 0 {
+		return nil
+	}
+	for _, program := range []string{d.command[0], "sh"} { // RunInGroup needs a shell
+		if err := checkProgram(program); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
+	if err := d.checkPrograms(); err != nil {
+		return err
+	}
+
+	// A terminal that dies sends SIGHUP. Without a terminal, as under ssh, the next output causes SIGPIPE.
+	// Ctrl-Z would stop only this process, and the command would outlast the drain.
+	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE, syscall.SIGTSTP)
+	defer stop()
+
+	start := time.Now()
+	elapsed := func() time.Duration { return time.Since(start).Round(time.Millisecond) }
+	drain := schema.Drain{
+		Timeout:    d.timeout,
+		KeepClosed: d.keepClosed,
+		OnWait: func(branches []string) {
+			list := line("New branches get a conflict now. Waiting for those that began earlier:")
+			for _, branch := range branches {
+				list.line("- %s", branch)
+			}
+			fmt.Fprint(d.stderr, list)
+		},
+		Task: func(ctx context.Context, drained schema.Drained) error {
+			fmt.Fprint(d.stderr, line("Database %s (participant %s) is drained, after %s.", drained.Database, strings.Join(drained.Participants, ", "), elapsed()))
+			return d.runCommand(ctx, drained.Participants)
+		},
+	}
+	if err := drain.Run(ctx, admin); err != nil {
+		return err
+	}
+
+	result := line("The database takes branches again, after %s.", elapsed())
+	if d.keepClosed {
+		result = line("Done after %s. This server stays closed, until it restarts or you repeat %s there.", elapsed(), schema.SetupCommand)
+	}
+	_, err := fmt.Fprint(d.stdout, result)
+	return err
+}
+
+// runCommand runs the operator's command, if there is one. When ctx ends, it ends that command and its child processes.
+func (d *databaseDrain) runCommand(ctx context.Context, participants []string) error {
+	if len(d.command) == 0 {
+		return nil
+	}
+
+	command := subprocess.Command{Args: d.command, Stdout: d.stdout, Stderr: d.stderr}
+	if !d.keepClosed {
+		reopened := slices.Concat(strings.Fields(d.env(config.ReopensVariable)), participants) // drains can be nested
+		command.Env = []string{config.ReopensVariable + "=" + strings.Join(reopened, " ")}
+	}
+	return command.RunInGroup(ctx, schema.StopTime/2)
+}
+
+// checkNoDrainReopens fails within a drain that will reopen the participant's present server. If the cluster turned to
+// another server meanwhile, applications could go on committing in one phase on the former, and those commits would be lost.
+func (a *app) checkNoDrainReopens(participant string) error {
+	if slices.Contains(strings.Fields(a.env(config.ReopensVariable)), participant) {
+		return errors.New("this runs within a drain that will reopen the present server of " + participant +
+			": to replace that server, add --keep-closed to 'concordat database drain'")
+	}
+	return nil
+}

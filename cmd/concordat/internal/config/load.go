@@ -1,0 +1,85 @@
+package config
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+
+	"github.com/agnivade/levenshtein"
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// Load completes the parsed flags of cmd from the environment, and then from the configuration file.
+func Load(cmd *cobra.Command, getenv func(string) string) error {
+	settings, flags := SettingsOf(cmd), cmd.Flags()
+	var errs []error
+	for _, f := range settings {
+		for _, variable := range variablesOf(cmd, f) {
+			if value := getenv(variable); value != "" && !f.Changed {
+				errs = append(errs, set(flags, f, variable, value))
+			}
+		}
+	}
+	if file, _ := flags.GetString("config"); file != "" {
+		errs = append(errs, applyFile(cmd, file))
+	}
+	if f := flags.Lookup("otlp-endpoint"); f != nil && !f.Changed && getenv(OTLPVariable) != "" {
+		errs = append(errs, set(flags, f, OTLPVariable, getenv(OTLPVariable)))
+	}
+
+	insecure, _ := flags.GetBool("insecure")
+	for _, f := range settings {
+		pattern := annotation(f, secretKey)
+		if pattern != "" && !insecure && SourceOf(f) == "flag" && regexp.MustCompile(pattern).MatchString(f.Value.String()) {
+			errs = append(errs, fmt.Errorf("--%s contains a secret, and every user of this machine can read a command line: "+
+				"set %s instead, or %q in the file of --config", f.Name, VariableOf(f.Name), f.Name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// typeHelp describes the values of a flag type.
+var typeHelp = map[string]string{
+	"bool": "true or false", "duration": "a duration such as 30s or 1h", "float64": "a number", "int": "a whole number", "uint64": "a whole number",
+}
+
+// set passes values to a flag and records their source.
+func set(flags *pflag.FlagSet, f *pflag.Flag, source string, values ...string) error {
+	for _, value := range values {
+		if err := f.Value.Set(value); err != nil {
+			return fmt.Errorf("%s: %s: %s, got %q", source, f.Name, cmp.Or(typeHelp[f.Value.Type()], err.Error()), value)
+		}
+	}
+	f.Changed = true
+	annotate(flags, sourceKey, source, f.Name)
+	return nil
+}
+
+// SourceOf returns what has set f: "flag", the name of a variable, FILE:LINE or "default".
+func SourceOf(f *pflag.Flag) string {
+	if !f.Changed {
+		return "default"
+	}
+	return cmp.Or(annotation(f, sourceKey), "flag")
+}
+
+// AddSources adds a line to err for each flag that it names and that a variable or the file has set.
+func AddSources(cmd *cobra.Command, err error) error {
+	named := regexp.MustCompile(`--[a-z-]+`).FindAllString(err.Error(), -1)
+	for _, f := range SettingsOf(cmd) {
+		if source := annotation(f, sourceKey); source != "" && slices.Contains(named, "--"+f.Name) {
+			err = fmt.Errorf("%w\n--%s is set by %s", err, f.Name, source)
+		}
+	}
+	return err
+}
+
+// Nearest returns the first of the known names with the smallest edit distance from name.
+func Nearest(name string, known []string) string {
+	return slices.MinFunc(known, func(a, b string) int {
+		return levenshtein.ComputeDistance(name, a) - levenshtein.ComputeDistance(name, b)
+	})
+}

@@ -1,0 +1,33 @@
+// Package daemon sets up a long-running process: runtime tuning, signals, log output and trace export.
+package daemon
+
+import (
+	"context"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"github.com/concordat-tx/concordat/internal/localcluster"
+)
+
+// Init prepares this process to run a node or a participant.
+func Init() {
+	tuneGC()
+	localcluster.ExitWithParent() // if the demo or concordat-conform has started it
+}
+
+// OnHangup calls reload after each SIGHUP, until ctx is done.
+func OnHangup(ctx context.Context, reload func()) {
+	hangup := make(chan os.Signal, 1)
+	signal.Notify(hangup, syscall.SIGHUP)
+	go func() {
+		for {
+			select {
+			case <-hangup:
+				reload()
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+}

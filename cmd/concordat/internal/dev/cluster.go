@@ -1,0 +1,117 @@
+package dev
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/participant/agent"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// setUpCluster bootstraps the cluster if it is new, admits devClient, and removes the participants that do not run.
+func (d *dev) setUpCluster(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	if _, err := d.operator.Bootstrap(ctx); err != nil && rpc.ReasonOf(err) != rpc.ReasonConflictingState {
+		return err
+	}
+	if _, err := d.issue(devClient); err != nil {
+		return err
+	}
+	all := []string{"*"}
+	if _, err := d.operator.SetGrant(ctx, &pb.Grant{Identity: devClient.String(), Participants: all, Read: all, AllIds: true}); err != nil {
+		return err
+	}
+	registered, err := d.operator.ListParticipants(ctx)
+	for _, p := range registered {
+		switch {
+		case err != nil, d.runs(p.GetName()), p.GetState() == fsm.ParticipantRemoved.String():
+		case p.GetUnfinished() > 0:
+			d.awaited = append(d.awaited, p.GetName())
+			d.Log.Warn("transactions wait for a participant that does not run: name it again in the command line", "participant", p.GetName(), "transactions", p.GetUnfinished())
+		default:
+			_, err = d.operator.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: p.GetName()})
+		}
+	}
+	if err != nil {
+		return err
+	}
+	status, err := d.operator.Status(ctx, "")
+	d.clusterID = status.GetClusterId()
+	return err
+}
+
+// startAgents runs the participants inside the node, at its endpoint. It returns once applications can use them.
+func (d *dev) startAgents(ctx context.Context, host *agent.Host, endpoint string) error {
+	specs := map[string]agent.Spec{}
+	checks, checking := errgroup.WithContext(ctx) // at once, so that dev names every server that is not running
+	for _, n := range d.agents {
+		n.KVDir = filepath.Join(d.Dir, "participants", n.Name)
+		specs[n.Name] = devAgent{n}
+		checks.Go(func() error { return d.checkData(checking, n) })
+	}
+	if err := checks.Wait(); err != nil {
+		return err
+	}
+
+	host.Set(specs)
+	opening, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	closed := func(a *pb.AgentStatus) bool { return a.GetIncarnation() == "" }
+	if localcluster.Poll(opening, func() bool { return !slices.ContainsFunc(host.Status(), closed) }) != nil {
+		return fmt.Errorf("not all agents have started: %v", host.Status())
+	}
+
+	for _, n := range d.agents {
+		if err := d.register(ctx, n.Name, endpoint); err != nil {
+			return fmt.Errorf("participant %s: %w", n.Name, err)
+		}
+	}
+	return nil
+}
+
+// checkData opens the data of a participant once. The node would retry after any error, but a developer wants to see it.
+func (d *dev) checkData(ctx context.Context, spec agentspec.Spec) error {
+	rm, err := d.openResource(ctx, spec)
+	if err == nil {
+		err = rm.Close()
+	}
+	if err != nil {
+		return fmt.Errorf("participant %s: %w", spec.Name, err)
+	}
+	return nil
+}
+
+// register does what an operator would: it replaces the endpoint of the last start, and accepts the data as they are.
+// It returns when the node reaches the participant and has admitted its database, so that applications can name branches.
+func (d *dev) register(ctx context.Context, name, endpoint string) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+
+	req := &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: true}
+	if _, err := d.operator.AddParticipant(ctx, req); err != nil {
+		return err
+	}
+
+	err := localcluster.Poll(ctx, func() bool {
+		// The database may have restarted, or have been replaced, while the node was stopped. The log does not show that yet.
+		p, _ := registry.Find(ctx, d.operator, name)
+		if p.GetDatabase() != nil {
+			p, _ = registry.AcceptInstance(ctx, d.operator, name, "")
+		}
+		return p.GetReachable()
+	})
+	if err != nil {
+		return fmt.Errorf("the node has not reached it: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,130 @@
+package doctor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
+	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// examineParticipants checks all registered participants concurrently.
+func examineParticipants(ctx context.Context, c *client.Client) []Finding {
+	participants, err := c.ListParticipants(ctx)
+	if err != nil {
+		return []Finding{{"cluster", Broken, "registry", err.Error(), "reading the registry requires a leader; restore one first"}}
+	}
+	participants = slices.DeleteFunc(participants, func(p *pb.ParticipantInfo) bool { return p.GetState() == registry.StateRemoved })
+	each, uses := make([][]Finding, len(participants)), make([]connectionUse, len(participants))
+	explain.Concurrently(participants, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i]) })
+	return append(slices.Concat(each...), examineConnections(uses)...)
+}
+
+// examineParticipant checks one participant. If it gets as far as the database, it also fills in use.
+func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo, use *connectionUse) (list []Finding) {
+	about := "participant/" + p.GetName()
+	ctx, cancel := context.WithTimeout(ctx, explain.ParticipantTimeout)
+	defer cancel()
+	if p.GetState() == registry.StateQuarantined {
+		return []Finding{{about, Broken, "quarantine", "claimed twice that the cluster has lost history, and is not used", "see 'concordat participants acknowledge --help'"}}
+	}
+	if p.GetPendingIncarnation() != "" {
+		list = append(list, Finding{about, Broken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
+			"check that its data is complete, then run: concordat participants add " + p.GetName() + " --accept-incarnation"})
+	}
+	list = append(list, examineLosses(p)...)
+	if p.GetUndelivered() > 0 {
+		list = append(list, Finding{about, Advice, "undelivered", fmt.Sprintf("has not acknowledged %d decisions", p.GetUndelivered()), "concordat tx list --participant " + p.GetName() + " --unfinished"})
+	}
+	d, err := c.DescribeParticipant(ctx, p.GetName())
+	for _, alert := range d.GetAlerts() {
+		if name := alert.GetName(); name == "nodes" || name == "blocked" { // the other checks would fail for this reason
+			return append(list, Finding{about, Broken, name, alert.GetSummary(), alert.GetAction()})
+		}
+	}
+	answers := func(e *pb.EndpointState) bool { return e.GetProblem() == "" }
+	awaitsAdmission := registry.NotAdmitted(p) && slices.ContainsFunc(p.GetEndpointStates(), answers)
+	if awaitsAdmission && examineLosses(p) == nil {
+		list = append(list, Finding{about, Broken, "admission", "the cluster has not admitted a server of its database yet", "that usually takes a second; if it lasts, run: concordat alerts list"})
+	}
+	if err == nil && !p.GetReachable() && !awaitsAdmission {
+		err = errors.New("does not answer at " + registry.EndpointsText(p))
+	}
+	if endpoints := registry.EndpointsText(p); !p.GetReachable() && strings.Contains(endpoints, "TLS handshake") {
+		return append(list, Finding{about, Broken, "credentials", endpoints, "install current credentials in the process that the message names"})
+	}
+	if err != nil && slices.ContainsFunc(p.GetEndpoints(), inNode) {
+		return append(list, Finding{about, Broken, "reachable", "no node serves it: " + registry.EndpointsText(p),
+			"see the findings about the nodes; if you have taken it off their lists, run: concordat participants remove " + p.GetName()})
+	}
+	if err != nil {
+		return append(list, Finding{about, Broken, "reachable", err.Error(), "start it, or register its new address: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})
+	}
+	for _, e := range p.GetEndpointStates() {
+		list = append(list, examineEndpoint(p.GetName(), e))
+	}
+	for _, alert := range d.GetAlerts() {
+		if alert.GetName() == "certificate" {
+			list = append(list, Finding{about, Advice, "credentials", alert.GetSummary(), alert.GetAction()})
+		}
+	}
+	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
+		list = append(list, Finding{about, Advice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
+	}
+	diagnosis, err := c.Diagnose(ctx, p.GetName())
+	*use = connectionUse{participant: p.GetName(), agents: len(p.GetEndpoints()), limits: diagnosis.GetConnectionLimits()}
+	switch {
+	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
+	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // DescribeParticipant was relayed by a node
+		if d.GetDatabase() {
+			list = append(list, Finding{about, Advice, "database", "was not checked, because the participant cannot be reached from here: " + rpc.FromError(err).Message,
+				"run 'concordat doctor' where " + strings.Join(p.GetEndpoints(), ", ") + " can be reached"})
+		}
+	case err != nil:
+		list = append(list, Finding{about, Broken, "database", err.Error(), "check the database and the participant's log"})
+	}
+	for _, f := range diagnosis.GetFindings() {
+		list = append(list, Finding{about, f.GetLevel().String(), f.GetSubject(), f.GetMessage(), f.GetMend()})
+	}
+	return list
+}
+
+// examineEndpoint reports on one endpoint of a participant that the leader reaches.
+func examineEndpoint(name string, e *pb.EndpointState) Finding {
+	about, problem := "participant/"+name, e.GetAddress()+" "+registry.ProblemText(e)
+	switch {
+	case e.GetProblem() == "":
+		return Finding{about, Fine, "reachable", "answers at " + e.GetAddress(), ""}
+	case inNode(e.GetAddress()):
+		return Finding{about, Advice, "endpoint", problem, "see the findings about that node, and check that the leader can reach it"}
+	case e.GetProblem() == rpc.ProblemNoDatabase:
+		return Finding{about, Advice, "endpoint", problem, "check the database, and read the log of that agent"}
+	}
+	return Finding{about, Advice, "endpoint", problem + "; another endpoint is reachable",
+		"if this endpoint is no longer used: concordat participants remove " + name + " --endpoint " + e.GetAddress()}
+}
+
+// examineLosses reports what the cluster has found on the servers of a participant's database.
+func examineLosses(p *pb.ParticipantInfo) (list []Finding) {
+	about, d := "participant/"+p.GetName(), p.GetDatabase()
+	listing := "concordat participants lost-commits " + p.GetName()
+	blocked := ""
+	if registry.NotAdmitted(p) {
+		blocked = ", and takes no new branches"
+	}
+
+	if n := d.GetLostCommits(); n > 0 {
+		list = append(list, Finding{about, Broken, "lost commits", fmt.Sprintf("its database has lost %d committed transactions%s", n, blocked), listing})
+	}
+	if d.GetCannotTell() {
+		list = append(list, Finding{about, Broken, "lost commits", registry.CannotTellText(d) + "; it takes no new branches", listing})
+	}
+	return list
+}

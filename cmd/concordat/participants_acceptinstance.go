@@ -1,0 +1,48 @@
+package main
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
+	"github.com/concordat-tx/concordat/rpc/client"
+)
+
+func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "accept-instance NAME",
+		Short: "Let a database continue after a loss, or choose between two of its servers",
+		Long: `A database that has restarted or failed over continues by itself, if it has lost nothing.
+You need this command after two alerts:
+
+lost_commits: the server lacks commits, or the cluster cannot tell. The command lets the
+database continue without them. They stay in 'concordat participants lost-commits NAME'.
+
+ambiguous_primary: the agents reach several writable servers, or a logical copy. Choose
+one with --instance, as the alert names it. The cluster checks that server like any other.
+If it has lost commits, the command fails. See the list, and run it again to accept that.`,
+		Example: `  concordat participants accept-instance payments --reason 'old primary is destroyed'`,
+		Args:    cobra.ExactArgs(1),
+	})
+	instance := cmd.Flags().String("instance", "", "name of the server to accept, from the alert; the command then fails if no agent reaches it (default: the only one)")
+
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		if err := a.checkNoDrainReopens(args[0]); err != nil {
+			return nil, err
+		}
+		p, err := registry.AcceptInstance(ctx, c, args[0], *instance)
+		if err != nil {
+			return nil, err
+		}
+
+		d := p.GetDatabase()
+		out := show(p, line("%s continues on instance %s.", args[0], d.GetInstance()))
+		out.note = lossAdvice(args[0], d)
+		if !d.GetAdmitted() {
+			out.text = line("Instance %s is chosen, but it may lack commits. See: concordat participants lost-commits %s", d.GetInstance(), args[0])
+			out.err = errReported // a script must not go on, and retire the only server that has those commits
+		}
+		return out, nil
+	})
+}

@@ -1,0 +1,167 @@
+package main
+
+import (
+	"context"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/restorepoint"
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+func newRestorePointCommand(a *app) *cobra.Command {
+	return group(&cobra.Command{
+		Use:   "restore-point",
+		Short: "Create a restore point for the physical backups of all databases, or return to one",
+		Example: `  concordat restore-point create points/0612.json
+  concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1`,
+	}, newRestorePointCreateCommand(a), newRestorePointRestoreCommand(a))
+}
+
+func newRestorePointCreateCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "create FILE",
+		Short: "Save a recovery target for each database, all of one moment",
+		Long: `Hold commits back briefly, and note a position in the log of each database. Databases
+that are recovered to these positions have all of a transaction or nothing. Run this
+every minute or so, beside your base backups and log archives: a point has no data.
+
+FILE also gets the cluster's participants, grants and tokens, but no transactions, so it
+is small. If FILE is -, the point goes to standard output and its summary to standard error.
+
+It needs the credentials of an operator, or of the role backup with the grant --pause.
+See docs/operate/consistent-backups.md.`,
+		Example: `  concordat restore-point create points/0612.json --credentials backup-points.pem
+  concordat restore-point create points/0612.json --exclude mailer`,
+		Args: cobra.ExactArgs(1),
+	})
+	req, limit := &pb.CreatePointRequest{}, pauseLimitFlag(cmd)
+	cmd.Flags().StringSliceVar(&req.Exclude, "exclude", nil, "participants to leave out, which will not return to the point; required for all that are no SQL database")
+
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		if err := checkPauseLimit(*limit); err != nil {
+			return nil, err
+		}
+		path := args[0]
+		if err := checkDestination(path); err != nil {
+			return nil, err
+		}
+
+		req.LimitMs = uint32(limit.Milliseconds())
+		point, err := c.CreatePoint(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		file, err := protojson.MarshalOptions{UseProtoNames: true, Multiline: true}.Marshal(point)
+		if err == nil {
+			_, _, err = restorepoint.Parse(file)
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		where, err := a.save(path, file)
+		point.Cluster = nil
+		return show(point, targetsText(point).line("Saved %s (%d bytes). Commits were paused for %.0f ms.", where, len(file), point.GetHeldSeconds()*1000)), err
+	})
+}
+
+func targetsText(point *pb.RestorePoint) *text {
+	t := table("PARTICIPANT", "KIND", "RECOVERY TARGET")
+	for _, target := range point.GetTargets() {
+		t.row(target.GetParticipant(), target.GetKind(), target.GetPosition())
+	}
+	return t.lines("Not covered: %s", strings.Join(point.GetExcluded(), ", "))
+}
+
+// pointRestore is one run of 'restore-point restore'.
+type pointRestore struct {
+	*app
+	id, dir, databasesFile string
+}
+
+func newRestorePointRestoreCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "restore FILE --databases-file FILE --id ID --data-dir DIR",
+		Short: "Return the recovered databases and the cluster to a restore point",
+		Long: `First stop the applications, all nodes and all agents, and recover each database to its
+target in FILE. This command then checks that every database has stopped exactly there.
+If so, it rolls back their prepared branches, and creates the first node of the cluster in
+an empty data directory. Start that node, and the others with empty data directories.
+
+Run it for one node only. --config takes the node's file, with its --databases-file. The
+agent's user suffices. FILE may be - for standard input. If the command is interrupted,
+repeat it for the same node. See docs/operate/consistent-backups.md.`,
+		Example: `  concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1
+  concordat restore-point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
+		Args: cobra.ExactArgs(1),
+	})
+	r := &pointRestore{app: a}
+	cmd.Flags().StringVar(&r.id, "id", "", "id of the node")
+	cmd.Flags().StringVar(&r.dir, "data-dir", "", "the node's data directory; it must not hold the data of a cluster")
+	cmd.Flags().StringVar(&r.databasesFile, "databases-file", "", "YAML `file` that lists the recovered databases, in the form of the nodes' file")
+	config.NodeSetting(cmd.Flags(), "id", "data-dir", "databases-file")
+	a.tlsFlags(cmd)
+
+	return a.printing(cmd, func(args []string) (*output, error) {
+		if r.id == "" || r.dir == "" {
+			return nil, usageErrorf("specify the node with --id and --data-dir")
+		}
+		point, state, err := r.readPoint(args[0])
+		if err == nil {
+			err = a.checkNotRevoked(state.Policy(), r.id)
+		}
+		if err == nil {
+			err = r.run(cmd.Context(), point, state)
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		point.Cluster = nil
+		t := targetsText(point).line(`The databases and %s have returned to %s. Now:
+  1. Start %s with 'concordat server', then the other nodes with empty data directories, and any separate agents.
+  2. Repeat the revocations and grants that you made after the point. Revoke the nodes that will not return.
+  3. Start the applications.`, r.dir, timeText(point.GetCreatedAt()), r.id)
+		return show(point, t.lines("The point does not cover %s: attach each as after 'concordat cluster restore', and repair its data.", strings.Join(point.GetExcluded(), ", "))), nil
+	})
+}
+
+func (r *pointRestore) readPoint(path string) (*pb.RestorePoint, *fsm.Machine, error) {
+	read := func() ([]byte, error) { return os.ReadFile(path) }
+	if path == "-" {
+		read = func() ([]byte, error) { return io.ReadAll(r.stdin) }
+	}
+	file, err := read()
+	if err != nil {
+		return nil, nil, err
+	}
+	point, state, err := restorepoint.Parse(file)
+	return point, state, prefixed(path, err)
+}
+
+func (r *pointRestore) run(ctx context.Context, point *pb.RestorePoint, state *fsm.Machine) error {
+	list, err := readConnections(ctx, r.databasesFile)
+	if err != nil {
+		return err
+	}
+
+	databases := map[string]dump.Database{}
+	for _, db := range list {
+		databases[db.Participant] = db
+	}
+	for _, target := range point.GetTargets() {
+		if _, listed := databases[target.GetParticipant()]; !listed {
+			return usageErrorf("--databases-file: must list all databases of the point, and lacks %s", target.GetParticipant())
+		}
+	}
+	return restorepoint.Restore(ctx, point, state, databases, r.dir, r.id, r.reason)
+}

@@ -1,0 +1,216 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// maxPage is the largest page size.
+const maxPage = 1000
+
+// stateNames lists the values of --state. 'tx list' also accepts "heuristic".
+var stateNames = strings.Join(slices.Sorted(maps.Keys(jsonform.States)), ", ")
+
+func newTxListCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "list",
+		Short: "List transactions",
+		Long: `List the transactions in the cluster's log, followed by the latest interactive transactions.
+
+To learn why a transaction rolled back, use --failed. It lists the recent interactive
+transactions that rolled back or were retried, for example after a deadlock. A run whose
+caller died appears as ABANDONED once its timeout has passed, if it had a prepared branch.
+The leader keeps all those in memory, so a failover empties that list. In JSON they appear
+only with --failed or --interactive; jsonl then prints one Interactive per line.
+
+Any node can list its log, even without a leader, so that list may be out of date. A
+transaction must match all filters, and any one of the given states. The state
+"unfinished" means preparing, committing or aborting. "heuristic" selects transactions
+with a branch that was settled manually, whether acknowledged by an operator or not.
+
+If more than --limit transactions match, a cursor is printed on stderr ("next" in JSON).
+Pass it to --after, with the same filters and order, to get the next page. --all fetches
+all pages; it may miss changes that happen in the meantime.
+
+WAITS FOR names the participants that have yet to vote or to acknowledge. Only the leader
+knows that: without one, it names no voter, and may name some that have acknowledged.
+A ! after the state marks a transaction that needs an operator: see 'concordat tx explain ID'.`,
+		Example: `  concordat tx list --failed
+  concordat tx list --state preparing,committing
+  concordat tx list --unfinished --older-than 30s --order oldest
+  concordat tx list --participant seats --limit 20 --after booking-41
+  concordat tx list --needs-operator -o json
+  concordat tx list --all --order newest -o jsonl`,
+	}
+	req, flags := &pb.ListRequest{}, cmd.Flags()
+	states := flags.StringSlice("state", nil, "only transactions in these states: "+stateNames+", heuristic")
+	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch at this participant")
+	flags.BoolVar(&req.Unfinished, "unfinished", false, "only unfinished transactions")
+	flags.BoolVar(&req.NeedsOperator, "needs-operator", false, "only transactions with a branch that was settled by hand, lost or given up, until an operator acknowledges them")
+	olderThan := flags.Duration("older-than", 0, "only transactions that began at least this long ago, by the node's clock")
+	order := flags.String("order", "id", "sort order: id, oldest (first) or newest (first)")
+	flags.Uint32Var(&req.Limit, "limit", 100, "maximum number of transactions to list, 1 to 1000")
+	flags.StringVar(&req.After, "after", "", "continue after this cursor from the previous page; with --order id, any transaction id works")
+	all := flags.Bool("all", false, "list all matching transactions instead of one page")
+	interactive := flags.Bool("interactive", false, "only recent interactive transactions, newest first, with name, caller, duration and retries")
+	failed := flags.Bool("failed", false, "like --interactive, but only those that rolled back or were retried")
+	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (_ *output, err error) {
+		onlyInteractive := *interactive || *failed
+		onlyLog := slices.ContainsFunc([]string{"state", "unfinished", "needs-operator", "older-than", "order", "after", "all"}, flags.Changed)
+		named := slices.DeleteFunc(slices.Clone(*states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
+		req.Heuristic = len(named) < len(*states)
+		req.States, err = parseStates(named, stateNames+", heuristic")
+		var known bool
+		req.Order, known = jsonform.Orders[*order]
+		switch {
+		case err != nil:
+			return nil, err
+		case onlyInteractive && onlyLog:
+			return nil, usageErrorf("--interactive and --failed can be combined only with --participant and --limit")
+		case !known:
+			return nil, usageErrorf("--order: id, oldest or newest, got %q", *order)
+		case *olderThan < 0:
+			return nil, usageErrorf("--older-than: must be at least 0, got %s", *olderThan)
+		case *all && flags.Changed("limit"):
+			return nil, usageErrorf("--all and --limit cannot be used together")
+		case req.GetLimit() < 1 || req.GetLimit() > maxPage:
+			return nil, usageErrorf("--limit: 1 to %d, got %d", maxPage, req.GetLimit())
+		case *olderThan > 0:
+			req.MinAge = durationpb.New(*olderThan)
+		}
+
+		if onlyInteractive {
+			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Participant: req.GetParticipant(), Limit: req.GetLimit()})
+		}
+		if req.GetNeedsOperator() {
+			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())
+		}
+		if *all {
+			return a.allPages(cmd.Context(), c, req)
+		}
+		page, err := c.List(ctx, req)
+		out := pageOutput(page)
+		if err == nil && !onlyLog && a.format == formatTable {
+			appendLatestInteractive(ctx, c, out.text, req.GetParticipant())
+		}
+		if page.GetMore() && a.format != formatJSON {
+			out.note = line("Next page: --after %s", page.GetNext())
+		}
+		return out, err
+	})
+}
+
+// warnOfSplits names the transactions of the alert split. They need an operator too, but most have no record to list.
+// It gives up silently, because the list must work without a leader.
+func (a *app) warnOfSplits(ctx context.Context, c *client.Client, participant string) {
+	ctx, cancel := context.WithTimeout(ctx, min(a.deadline, 5*time.Second))
+	defer cancel()
+
+	list, _ := c.ListAlerts(ctx)
+	for _, alert := range list.GetAlerts() {
+		wanted := participant == "" || participant == alert.GetParticipant()
+		if alert.GetName() == "split" && wanted && len(alert.GetTransactions()) > 0 {
+			fmt.Fprint(a.stderr, line("concordat: warning: split transactions at %s need an operator too, such as %s: see 'concordat alerts list'",
+				alert.GetParticipant(), strings.Join(alert.GetTransactions(), ", ")))
+		}
+	}
+}
+
+func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (*output, error) {
+	list, more, err := explain.ListInteractive(ctx, c, req)
+	items := mapped(list, jsonValue)
+	out := &output{
+		value: object{"transactions": []any{}, "interactive": items, "more": more, "next": "", "index": count(c.Index())},
+		lines: items, text: new(text),
+	}
+	appendInteractive(out.text, list)
+	if more {
+		out.note = line("Older ones are left out: raise --limit.")
+	}
+	return out, err
+}
+
+// appendLatestInteractive adds a second table to a list, because a transaction that rolled back is not in the log. It
+// gives up quickly and silently: the first table must work without a leader.
+func appendLatestInteractive(ctx context.Context, c *client.Client, t *text, participant string) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	if list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Participant: participant, Limit: 10}); len(list) > 0 {
+		appendInteractive(t.line("\nThe latest interactive transactions (more with --interactive or --failed)"), list)
+	}
+}
+
+func appendInteractive(t *text, list []explain.Interactive) {
+	t.header("ID", "STATE", "AGE", "NAME", "CALLER", "DURATION", "RETRIES", "FAILURE")
+	for _, i := range list {
+		isReported := i.Caller != "" // only the caller knows its duration and retries
+		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, when(isReported, explain.SecondsText(i.Seconds)),
+			when(isReported, fmt.Sprint(i.Retries)), i.Failure+explain.IfSet(" at %s", i.Participant))
+	}
+}
+
+// parseStates parses the values of --state. allowed lists the valid ones for the error message.
+func parseStates(names []string, allowed string) ([]pb.State, error) {
+	var states []pb.State
+	for _, name := range names {
+		some, ok := jsonform.States[strings.ToLower(name)]
+		if !ok {
+			return nil, usageErrorf("--state: must be one of %s, got %q", allowed, name)
+		}
+		states = append(states, some...)
+	}
+	slices.Sort(states)
+	return slices.Compact(states), nil
+}
+
+// allPages lists all matching transactions. With jsonl it prints each page as it arrives. Each page has its own
+// deadline, because a busy node pauses between lists.
+func (a *app) allPages(ctx context.Context, c *client.Client, req *pb.ListRequest) (*output, error) {
+	req.Limit = maxPage
+	var all []*pb.TransactionResponse
+	for {
+		pageCtx, cancel := context.WithTimeout(ctx, a.deadline)
+		page, err := c.List(pageCtx, req)
+		cancel()
+		if a.format == formatLines {
+			err = a.print(pageOutput(page), err)
+		} else {
+			all = append(all, page.GetTransactions()...)
+		}
+		if err != nil || page.GetNext() == "" || page.GetNext() == req.GetAfter() {
+			return pageOutput(&pb.ListResponse{Transactions: all, Index: page.GetIndex()}), err
+		}
+		req.After = page.GetNext()
+	}
+}
+
+func pageOutput(page *pb.ListResponse) *output {
+	t := table("ID", "STATE", "AGE", "PARTICIPANTS", "WAITS FOR", "TRIES", "REASON")
+	for _, txn := range page.GetTransactions() {
+		var tries uint32
+		for _, b := range txn.GetBranches() {
+			tries = max(tries, b.GetTries())
+		}
+		names := mapped(txn.GetBranches(), (*pb.BranchStatus).GetParticipant)
+		heuristic := when(txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, " "+explain.HeuristicName(txn.GetHeuristic()))
+		state := explain.StateName(txn.GetState()) + heuristic + when(txn.GetNeedsOperator(), "!")
+		age := when(txn.GetBegunAt() != nil, explain.DurationText(time.Since(txn.GetBegunAt().AsTime())))
+		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), explain.IfSet("%d", tries), explain.ReasonText(txn.GetReason()))
+	}
+	items := mapped(page.GetTransactions(), jsonValue)
+	value := object{"transactions": items, "more": page.GetMore(), "next": page.GetNext(), "index": count(page.GetIndex())}
+	return &output{value: value, lines: items, text: t}
+}
