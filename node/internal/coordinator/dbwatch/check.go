@@ -52,11 +52,11 @@ func (w *watcher) use(ctx context.Context, found *sighting, accept bool) error {
 	}
 
 	if !w.State.Database(w.name).Admitted() {
-		if err := w.checkAndAdmit(ctx, found, accept); err != nil || w.client.Database.Blocked.Load() {
+		if err := w.checkAndAdmit(ctx, found, accept); err != nil || w.client.Blocked() {
 			return err
 		}
 	}
-	w.client.Database.Blocked.Store(false)
+	w.client.SetBlocked(false)
 	return w.raiseWatermark(ctx, found)
 }
 
@@ -74,8 +74,7 @@ func (w *watcher) startEpoch(ctx context.Context, d *fsm.Database, found *sighti
 		c.WasAdmitted = found.GetAdmitted() && found.GetEpoch() >= d.Epoch
 	}
 
-	w.client.Database.Unwritten.Store(true)
-	w.client.Database.Blocked.Store(false)
+	w.client.BeginEpoch()
 	w.witnesses = found.agents
 	defer w.client.UpdateReach()
 	if _, err := w.State.Propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_StartEpoch{StartEpoch: c}}); err != nil {
@@ -105,7 +104,7 @@ func (w *watcher) checkAndAdmit(ctx context.Context, found *sighting, accept boo
 		lacksCommits, incomplete = m.AwaitsAcceptance(w.name), m.Database(w.name).Incomplete
 	})
 	accept = accept || found.acceptsLoss && !incomplete
-	if w.client.Database.Blocked.Store(lacksCommits && !accept); w.client.Database.Blocked.Load() {
+	if w.client.SetBlocked(lacksCommits && !accept); w.client.Blocked() {
 		w.paceChecks(start)
 		return nil
 	}
@@ -258,9 +257,8 @@ func (w *watcher) raiseWatermark(ctx context.Context, found *sighting) error {
 		}
 		w.writtenEpoch = d.Epoch
 	}
-	w.client.Database.FinishedBelow.Store(&finishedBelow)
 
-	if w.client.Database.Unwritten.Swap(false) || !rowIsCurrent {
+	if first := w.client.WatermarkLogged(finishedBelow); first || !rowIsCurrent {
 		w.client.InstanceAdmitted()
 	}
 	return nil

@@ -105,7 +105,7 @@ func (w *watcher) run(ctx context.Context) {
 		pause := watchPause
 		if w.watchOnce(ctx, afterFailure) {
 			lastInUse = w.State.Now()
-		} else if w.State.Now()-lastInUse < searchEagerlyFor && !w.client.Database.Blocked.Load() {
+		} else if w.State.Now()-lastInUse < searchEagerlyFor && !w.client.Blocked() {
 			pause = searchPause
 		}
 		afterFailure = w.awaitRound(ctx, pause)
@@ -137,7 +137,7 @@ func (w *watcher) watchOnce(ctx context.Context, afterFailure bool) (ok bool) {
 	r := w.State.Participant(w.name)
 	if !participants.Callable(r) || r.Database == nil {
 		w.ambiguity.Store(nil)
-		w.client.Database.Blocked.Store(false)
+		w.client.SetBlocked(false)
 		return true
 	}
 
@@ -147,7 +147,7 @@ func (w *watcher) watchOnce(ctx context.Context, afterFailure bool) (ok bool) {
 	}
 	if found.mayBeAtPoint(r.Database) {
 		w.ambiguity.Store(stampAlert(w.name, found))
-		w.client.Database.Blocked.Store(true)
+		w.client.SetBlocked(true)
 		return false
 	}
 

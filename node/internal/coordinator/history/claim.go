@@ -31,7 +31,7 @@ func (h *Checker) logClaim(participant string, d *pb.DescribeResponse) error {
 		return replicated.NotLeader(h.State.Replica)
 	}
 	p := h.Clients.Get(participant)
-	p.Compared.Store(false)
+	p.ForgetComparison()
 	p.Refresh()
 	h.OnQuarantine()
 	return rpc.QuarantinedError(participant)
@@ -88,7 +88,7 @@ func (h *Checker) outdated() bool {
 // The claim may be false, so it does not affect other callers.
 func (h *Checker) LossClaimed(ctx context.Context) bool {
 	return slices.ContainsFunc(h.State.Registered(), func(p *fsm.Participant) bool {
-		return (p.Quarantine != nil || h.Clients.Get(p.Name).Superseded.Load()) && access.CallerOf(ctx).SeesParticipant(p.Name)
+		return (p.Quarantine != nil || h.Clients.Get(p.Name).Superseded()) && access.CallerOf(ctx).SeesParticipant(p.Name)
 	})
 }
 

@@ -46,8 +46,7 @@ func (h *Checker) Compare(participant string, d *pb.DescribeResponse) error {
 	first := p != nil && p.Uncalled()
 	if !h.logIsOlderThan(d, first) {
 		if p != nil {
-			p.Compared.Store(true)
-			p.Superseded.Store(false)
+			p.MarkCompared()
 		}
 		return nil
 	}
@@ -58,8 +57,7 @@ func (h *Checker) Compare(participant string, d *pb.DescribeResponse) error {
 	// A detached participant gets here only by registering, so an operator has moved it to this restored cluster.
 	if r := h.State.Participant(participant); d.GetGeneration() > h.State.Generation && (r == nil || !r.Detached() || d.GetGeneration()-h.State.Generation > participants.MaxGenerationStep) {
 		if p != nil {
-			p.Compared.Store(false)
-			p.Superseded.Store(true)
+			p.MarkSuperseded()
 		}
 		return rpc.Errorf(rpc.ReasonWrongGeneration, "%w", participants.SupersededError{Theirs: d.GetGeneration(), Ours: h.State.Generation})
 	}
@@ -104,7 +102,7 @@ const presumeAbortAfter = 2 * time.Second
 // that may show it.
 func (h *Checker) Unchecked() bool {
 	return h.ending.Load() || h.State.Now() < presumeAbortAfter && slices.ContainsFunc(h.State.Registered(), func(p *fsm.Participant) bool {
-		return !p.Detached() && p.Quarantine == nil && !h.Clients.Get(p.Name).Compared.Load()
+		return !p.Detached() && p.Quarantine == nil && !h.Clients.Get(p.Name).Compared()
 	})
 }
 

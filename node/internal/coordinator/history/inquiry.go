@@ -36,7 +36,7 @@ func (h *Checker) Inquire(ctx context.Context, participant string, branches []*p
 // participant is not probed.
 func (h *Checker) MayAnswer(participant string) bool {
 	p := h.State.Participant(participant)
-	return p != nil && !p.Detached() && p.Quarantine == nil && (p.State == fsm.ParticipantRemoved || h.Clients.Get(participant).Compared.Load())
+	return p != nil && !p.Detached() && p.Quarantine == nil && (p.State == fsm.ParticipantRemoved || h.Clients.Get(participant).Compared())
 }
 
 // disputedBelow returns the attempt below which a quarantined participant says that the log is incomplete, or zero.

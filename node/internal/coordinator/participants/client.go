@@ -23,18 +23,11 @@ import (
 type Client struct {
 	Name string
 
-	// The next fields say whether the participant can take a new transaction. Other parts of the leader write them. They
-	// are here so that a Submit finds them all in one place, without a lock.
-
-	// Compared means that Hooks.Compare has succeeded, and Superseded that it has last found a newer generation.
-	Compared, Superseded atomic.Bool
-	// Database is what the watcher of its database has found.
-	Database DatabaseStatus
-	// Active counts the active transactions with a branch here, and Undelivered the branches whose last call failed.
-	Active, Undelivered limit.Quota
-	// Unacknowledged has its heuristic and given-up branches, as of the last evaluation of the alerts, or is nil. A
-	// submitter can cause them by forging receipts (A2), so each gets a share.
-	Unacknowledged atomic.Pointer[limit.Quota]
+	// These fields say whether the participant can take a new transaction. A Submit reads them without taking mu.
+	compared, superseded atomic.Bool
+	database             databaseStatus
+	active, undelivered  limit.Quota
+	unacknowledged       atomic.Pointer[limit.Quota]
 
 	owner              *Clients
 	state              *replicated.State
@@ -69,8 +62,8 @@ func (cs *Clients) newClient(name string) *Client {
 	cs.Metrics.AddParticipant(name)
 	return &Client{
 		Name: name, owner: cs, state: cs.State, createdBeforeReady: !cs.serving.Load(), problem: errNotProbed,
-		Active:      limit.Quota{Capacity: cs.MaxActive, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
-		Undelivered: limit.Quota{Capacity: cs.MaxUndelivered},
+		active:      limit.Quota{Capacity: cs.MaxActive, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
+		undelivered: limit.Quota{Capacity: cs.MaxUndelivered},
 		releasing:   limit.Quota{Capacity: maxReleasing},
 		probeNow:    make(chan struct{}, 1), probed: make(chan struct{}), failure: make(chan struct{}, 1), spare: map[string]*rpc.Conn{},
 	}

@@ -14,14 +14,30 @@ import (
 
 // This file has what a client needs to follow a database to another server. Package dbwatch chooses that server.
 
-// DatabaseStatus is what the watcher of a database has found. Only the watcher writes it.
-type DatabaseStatus struct {
-	// Unwritten means that this leader has started an epoch that is not in the participant's row yet.
-	Unwritten atomic.Bool
-	// Blocked means that the last check has found that an operator must accept the instance.
-	Blocked atomic.Bool
-	// FinishedBelow is an Attempts.FinishedBelow that the logged watermark covers, or nil.
-	FinishedBelow atomic.Pointer[fsm.Attempt]
+// databaseStatus is what the watcher of a database has reported.
+type databaseStatus struct {
+	unwritten     atomic.Bool
+	blocked       atomic.Bool
+	finishedBelow atomic.Pointer[fsm.Attempt]
+}
+
+// Blocked reports whether the last check found that an operator must accept the database's instance.
+func (p *Client) Blocked() bool { return p.database.blocked.Load() }
+
+// SetBlocked records the result of a check.
+func (p *Client) SetBlocked(blocked bool) { p.database.blocked.Store(blocked) }
+
+// BeginEpoch records that this leader is starting an epoch, which is neither checked nor in the participant's row yet.
+func (p *Client) BeginEpoch() {
+	p.database.unwritten.Store(true)
+	p.database.blocked.Store(false)
+}
+
+// WatermarkLogged records that the participant's row has the current epoch, and that the logged watermark covers the
+// attempts before finishedBelow. It reports whether this is the first call since BeginEpoch.
+func (p *Client) WatermarkLogged(finishedBelow fsm.Attempt) (first bool) {
+	p.database.finishedBelow.Store(&finishedBelow)
+	return p.database.unwritten.Swap(false)
 }
 
 // ErrPending is the error of Pending.
@@ -32,7 +48,7 @@ func (p *Client) Pending() error {
 	if !p.hasDatabase.Load() {
 		return nil
 	}
-	if d := p.state.Database(p.Name); d != nil && (!d.Admitted() || p.Database.Unwritten.Load()) {
+	if d := p.state.Database(p.Name); d != nil && (!d.Admitted() || p.database.unwritten.Load()) {
 		return ErrPending
 	}
 	return nil

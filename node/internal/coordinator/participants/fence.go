@@ -28,7 +28,7 @@ func (p *Client) Fence() *pb.Fence {
 // SettleFence returns the fence of a call that delivers decisions.
 func (p *Client) SettleFence() *pb.Fence {
 	// Both are read before the fence, so that they cannot exceed its floor or its watermark.
-	below, belowWatermark := p.state.Attempts.FinishedBelow(), p.Database.FinishedBelow.Load()
+	below, belowWatermark := p.state.Attempts.FinishedBelow(), p.database.finishedBelow.Load()
 	fence := p.Fence()
 	switch {
 	case fence.GetInstance() == "":

@@ -28,7 +28,7 @@ func (cs *Clients) Info(r *fsm.Participant) *pb.ParticipantInfo {
 		return info
 	}
 	p := cs.Get(r.Name)
-	info.Reachable, info.Undelivered = p.Down() == nil, uint32(p.Undelivered.Used())
+	info.Reachable, info.Undelivered = p.Down() == nil, uint32(p.Undelivered().Used())
 	for _, e := range p.Endpoints() {
 		state := &pb.EndpointState{Address: e.Address, Problem: e.describeProblem()}
 		if !e.healthy() {

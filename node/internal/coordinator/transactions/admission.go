@@ -65,29 +65,29 @@ func (rn *Runner) admit(submitter string, req *pb.SubmitRequest, receipts []inte
 		if p == nil {
 			continue // this leader has not used it yet, so it has no load
 		}
-		if p.Superseded.Load() { // the transaction could only abort, although the newer generation may have committed its id
+		if p.Superseded() { // the transaction could only abort, although the newer generation may have committed its id
 			return 0, rpc.ParticipantErrorf(name, rpc.ReasonParticipantUnavailable,
 				"participant %s follows a newer generation than these nodes, which may have committed this id: see the alert history_lost", name)
 		}
-		if p.Database.Blocked.Load() {
+		if p.Blocked() {
 			return 0, rpc.ParticipantErrorf(name, rpc.ReasonParticipantUnavailable,
 				"the database of participant %s has lost commits or may have, and takes no new branches until an operator accepts that: see the alert lost_commits", name)
 		}
 
 		// These limits apply only to transactions with a branch at this participant.
-		if p.Undelivered.Check(submitter, 1) != nil {
+		if p.Undelivered().Check(submitter, 1) != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,
-				"participant %s does not answer and already has %d undelivered branches; restart it, or see the alert undelivered", name, p.Undelivered.Used())
+				"participant %s does not answer and already has %d undelivered branches; restart it, or see the alert undelivered", name, p.Undelivered().Used())
 			e.Participant, e.RetryAfter = name, time.Second
 			return reject("participant", e)
 		}
-		if q := p.Unacknowledged.Load(); q != nil { // every node keeps their records
+		if q := p.Unacknowledged(); q != nil { // every node keeps their records
 			if err := q.Check(submitter, 1); err != nil {
 				return reject("participant", rpc.ParticipantErrorf(name, rpc.ReasonParticipantUnavailable,
 					"at participant %s, %v; an operator must acknowledge them with 'concordat tx resolve'", name, err))
 			}
 		}
-		if err := p.Active.Check(submitter, 1); err != nil {
+		if err := p.Active().Check(submitter, 1); err != nil {
 			e := rpc.QuotaError(err)
 			e.Participant = name
 			return reject("load", e)
@@ -147,7 +147,7 @@ func (t *transaction) updateCounters() {
 		failing := !t.shared.retired && t.shared.driver.Branch(i).Err != nil
 		if failing != b.failing {
 			b.failing = failing
-			p.Undelivered.Add(t.submitter, plusOrMinusOne(failing))
+			p.AddUndelivered(t.submitter, plusOrMinusOne(failing))
 		}
 		inactive = inactive || failing
 	}
@@ -171,7 +171,7 @@ func (t *transaction) countActive(n int) {
 	t.runner.quotas.active.Add(t.submitter, n)
 	for i, p := range t.participants {
 		if t.branchAt(p.Name) == i {
-			p.Active.Add(t.submitter, n)
+			p.AddActive(t.submitter, n)
 		}
 	}
 }

@@ -95,7 +95,7 @@ func (rn *Runner) Alerts() (alerts []*pb.Alert) {
 	}
 	for _, p := range replicated.Read(rn.State, (*fsm.Machine).Participants) {
 		if participants.Callable(p) {
-			rn.Clients.Get(p.Name).Unacknowledged.Store(unacknowledged[p.Name])
+			rn.Clients.Get(p.Name).SetUnacknowledged(unacknowledged[p.Name])
 		}
 	}
 	return alerts

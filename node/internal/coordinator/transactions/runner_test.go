@@ -152,7 +152,7 @@ func TestLateVoteLeavesTheCommitAlone(t *testing.T) {
 	commit := &participants.Call{Op: twophase.Commit}
 	txn.handler.branches[0].inFlight = commit
 	txn.onResponse(0, &participants.Call{Op: twophase.Prepare}, errors.New("late"), nil)
-	if txn.handler.branches[0].inFlight != commit || txn.participants[0].Undelivered.Used() != 0 || rn.inactive.Load() != 0 {
+	if txn.handler.branches[0].inFlight != commit || txn.participants[0].Undelivered().Used() != 0 || rn.inactive.Load() != 0 {
 		t.Errorf("Commit in flight: %v; %d inactive transactions", txn.handler.branches[0].inFlight == commit, rn.inactive.Load())
 	}
 }
@@ -247,7 +247,7 @@ func TestBacklogIsNotActive(t *testing.T) {
 	txn.setInactive(true)
 	txn.shared.driver, _ = twophase.New(&rn.driver, txn.shared.rec, 1)
 	txn.updateCounters()
-	if active := txn.participants[0].Active.Used(); active != 0 || rn.inactive.Load() != 1 {
+	if active := txn.participants[0].Active().Used(); active != 0 || rn.inactive.Load() != 1 {
 		t.Errorf("%d are active, %d inactive", active, rn.inactive.Load())
 	}
 	txn.shared.retired = true
