@@ -82,8 +82,8 @@ var bugs = []bug{
 			`if err != nil && mutants.On("unknown-is-abort") && rec != nil { lost := *rec; lost.State = fsm.Aborted; return View{Record: &lost}, nil }`),
 	}},
 	{"prepared-times-out", "P11", "a participant rolls a prepared branch back after a second", []overlay.Edit{
-		overlay.Before("participant/internal/server/inquire.go", `for ref, age := range s.doubt.overdue(`,
-			`if mutants.On("prepared-times-out") { for ref := range s.doubt.overdue(time.Now(), time.Second, s.isSettling) { s.settleLater(ref, rollback, 0) } }`),
+		overlay.Before("participant/internal/server/inquire.go", `for ref, age := range q.doubt.overdue(`,
+			`if mutants.On("prepared-times-out") { for ref := range q.doubt.overdue(time.Now(), time.Second, q.isSettling) { q.settleLater(ref, rollback, 0) } }`),
 	}},
 	{"no-wait-die", "P12", "a younger transaction waits for an older one", []overlay.Edit{
 		overlay.Replace("participant/kv/grant.go", `func (l *lock) abortYounger() bool {`, `func (l *lock) abortYounger() bool { if mutants.On("no-wait-die") { return false }`),

@@ -240,29 +240,29 @@ func (s *Server) checkApplications(ctx context.Context, runs []string, wanted ma
 // rollBackPresumed rolls back submitted branches after the answer PRESUMED_ABORT to an inquiry of the epoch asked (F5).
 // Another instance may hold such a branch although it has committed, so the answer is not kept: a branch that stays
 // prepared is part of a later inquiry.
-func (s *Server) rollBackPresumed(ctx context.Context, refs []resource.Ref, asked epoch) {
+func (q *inquirer) rollBackPresumed(ctx context.Context, refs []resource.Ref, asked epoch) {
 	if len(refs) == 0 {
 		return
 	}
 
-	ctx, done := s.timeouts.presumed.Start(ctx, cleanupTimeout)
+	ctx, done := q.rollbackTimeout.Start(ctx, cleanupTimeout)
 	defer done()
-	s.fence.epoch.whileIn(ctx, asked, func(ctx context.Context) {
+	q.fence.epoch.whileIn(ctx, asked, func(ctx context.Context) {
 		for _, ref := range refs {
-			unlock, err := s.locks.lock(ctx, ref, nil)
+			unlock, err := q.locks.lock(ctx, ref, nil)
 			if err != nil {
 				return
 			}
-			st, err := s.callSettle(ctx, ref, rollback)
+			st, err := q.callSettle(ctx, ref, rollback)
 			unlock()
 
 			// Any other result means that the list of prepared branches was outdated. It is no sign of a heuristic.
 			switch {
 			case err != nil:
-				s.warnUnlessDown("cannot roll back a branch that belongs to no commit, trying again later", "txn", ref.ID, "attempt", ref.Attempt, "error", err)
-			case st.Settled == pb.Settled_SETTLED_DONE && s.doubt.remove(ref):
-				s.alerts.resolve(ref, branchAlerts...)
-				s.metrics.settlements.WithLabelValues(rollback.String(), st.Settled.String()).Inc()
+				q.warnUnlessDown("cannot roll back a branch that belongs to no commit, trying again later", "txn", ref.ID, "attempt", ref.Attempt, "error", err)
+			case st.Settled == pb.Settled_SETTLED_DONE && q.doubt.remove(ref):
+				q.alerts.resolve(ref, branchAlerts...)
+				q.metrics.settlements.WithLabelValues(rollback.String(), st.Settled.String()).Inc()
 			}
 		}
 	})

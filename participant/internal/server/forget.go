@@ -23,9 +23,15 @@ const (
 	maxForgetBatches = 2 * maxForgetScan / maxBatch
 )
 
+// journalCleaner keeps the journal from growing.
+type journalCleaner struct {
+	*Server
+	timeout retry.Timeout
+}
+
 // forgetLoop drops the branches of finished transactions from the journal until ctx ends (P8).
-func (s *Server) forgetLoop(ctx context.Context) {
-	ticker := time.NewTicker(s.cfg.ForgetEvery)
+func (c *journalCleaner) forgetLoop(ctx context.Context) {
+	ticker := time.NewTicker(c.cfg.ForgetEvery)
 	defer ticker.Stop()
 	var below rpc.Attempt // the finishedBelow of the last complete round
 	for {
@@ -35,15 +41,15 @@ func (s *Server) forgetLoop(ctx context.Context) {
 			return
 		case <-ticker.C:
 			due = true
-			if s.activity.awaitRound(ctx, s.forgetNow) != nil {
+			if c.activity.awaitRound(ctx, c.forgetNow) != nil {
 				return
 			}
-		case <-s.forgetNow:
+		case <-c.forgetNow:
 		}
-		s.settledSince.Store(0)
+		c.settledSince.Store(0)
 		dropped, more, err := 0, false, error(nil)
-		if latest := *s.fence.finishedBelow.Load(); below.Less(latest) {
-			if dropped, more, err = s.forgetBelow(ctx, latest); err == nil && !more {
+		if latest := *c.fence.finishedBelow.Load(); below.Less(latest) {
+			if dropped, more, err = c.forgetBelow(ctx, latest); err == nil && !more {
 				below = latest
 			}
 		}
@@ -51,20 +57,20 @@ func (s *Server) forgetLoop(ctx context.Context) {
 		// requests arrive.
 		if err == nil && (dropped == 0 || due && dropped < maxBatch) {
 			var n int
-			n, more, err = s.forget(ctx, rpc.Attempt{}, maxForgetScan, s.queryFinished)
+			n, more, err = c.forget(ctx, rpc.Attempt{}, maxForgetScan, c.queryFinished)
 			dropped += n
 		}
 		if err != nil && ctx.Err() == nil {
-			s.log.Debug("cannot forget finished branches now, trying again later", "error", err)
+			c.log.Debug("cannot forget finished branches now, trying again later", "error", err)
 		}
 		if more {
-			wake(s.forgetNow)
+			wake(c.forgetNow)
 		}
 		pause := forgetPause
 		if dropped == 0 {
 			pause = forgetIdlePause
 		}
-		if retry.Sleep(ctx, min(pause, s.cfg.ForgetEvery)) != nil {
+		if retry.Sleep(ctx, min(pause, c.cfg.ForgetEvery)) != nil {
 			return
 		}
 	}
@@ -72,11 +78,11 @@ func (s *Server) forgetLoop(ctx context.Context) {
 
 // forgetBelow drops finished branches older than below, a limit that leaders send with every Commit and Rollback.
 // The limit covers only its own generation: a restored cluster has no record of what followed its backup.
-func (s *Server) forgetBelow(ctx context.Context, below rpc.Attempt) (dropped int, more bool, err error) {
-	if below.Generation != s.fence.binding.Load().Generation {
+func (c *journalCleaner) forgetBelow(ctx context.Context, below rpc.Attempt) (dropped int, more bool, err error) {
+	if below.Generation != c.fence.binding.Load().Generation {
 		return 0, false, nil // received before the restore
 	}
-	return s.forget(ctx, below, maxBatch, func(_ context.Context, refs []resource.Ref) (rpc.Attempt, []resource.Ref, error) {
+	return c.forget(ctx, below, maxBatch, func(_ context.Context, refs []resource.Ref) (rpc.Attempt, []resource.Ref, error) {
 		return below, slices.DeleteFunc(refs, func(r resource.Ref) bool { return r.Attempt.Generation != below.Generation }), nil
 	})
 }
@@ -87,8 +93,8 @@ type forgetFilter func(ctx context.Context, refs []resource.Ref) (floor rpc.Atte
 // forget runs one round of at most maxForgetBatches batches. It reads finished branches below floor (all, if
 // floor is zero) and drops those that filter returns. To get past branches that must stay, it doubles the
 // number read, up to scan. more reports that another round should follow.
-func (s *Server) forget(ctx context.Context, floor rpc.Attempt, scan int, filter forgetFilter) (dropped int, more bool, err error) {
-	ctx, done := s.timeouts.forget.Start(ctx, settleTimeout)
+func (c *journalCleaner) forget(ctx context.Context, floor rpc.Attempt, scan int, filter forgetFilter) (dropped int, more bool, err error) {
+	ctx, done := c.timeout.Start(ctx, settleTimeout)
 	defer done()
 
 	seen := make(map[resource.Ref]bool)
@@ -96,7 +102,7 @@ func (s *Server) forget(ctx context.Context, floor rpc.Attempt, scan int, filter
 		if batches == maxForgetBatches {
 			return dropped, dropped > 0, nil
 		}
-		refs, err := s.rm.Finished(ctx, limit)
+		refs, err := c.rm.Finished(ctx, limit)
 		if err != nil {
 			return dropped, false, err
 		}
@@ -116,12 +122,12 @@ func (s *Server) forget(ctx context.Context, floor rpc.Attempt, scan int, filter
 		}
 		var drop []resource.Ref
 		if floor, drop, err = filter(ctx, batch); err == nil && len(drop) > 0 {
-			err = s.fence.forget(ctx, floor, drop)
+			err = c.fence.forget(ctx, floor, drop)
 		}
 		if err != nil {
 			return dropped, false, err
 		}
-		s.metrics.forgotten.Add(float64(len(drop)))
+		c.metrics.forgotten.Add(float64(len(drop)))
 		batches++
 		dropped += len(drop)
 	}

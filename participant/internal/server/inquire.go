@@ -30,21 +30,27 @@ const (
 	operatorDelay   = 30 * time.Second        // only an operator can settle the branch
 )
 
+// inquirer resolves the submitted branches that stay prepared.
+type inquirer struct {
+	*Server
+	rescanTimeout, stampTimeout, rollbackTimeout retry.Timeout
+}
+
 // inquireLoop asks the cluster about branches in doubt until ctx ends (P7).
-func (s *Server) inquireLoop(ctx context.Context) {
-	pause := min(max(s.cfg.InquiryDelay/4, time.Millisecond), inquireEvery)
+func (q *inquirer) inquireLoop(ctx context.Context) {
+	pause := min(max(q.cfg.InquiryDelay/4, time.Millisecond), inquireEvery)
 	next := time.Now().Add(rescanEvery)
-	for retry.Sleep(ctx, pause) == nil && s.activity.awaitRound(ctx, s.rescanNow) == nil {
-		if s.doubt.stale.Swap(false) || time.Now().After(next) {
+	for retry.Sleep(ctx, pause) == nil && q.activity.awaitRound(ctx, q.rescanNow) == nil {
+		if q.doubt.stale.Swap(false) || time.Now().After(next) {
 			next = time.Now().Add(rescanEvery)
-			s.rescan(ctx)
+			q.rescan(ctx)
 		}
-		if s.cfg.InNode && s.standsBy() {
+		if q.cfg.InNode && q.standsBy() {
 			continue
 		}
-		s.inquire(ctx)
-		for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.isSettling) {
-			s.alerts.raiseIfPrepared(noDecision, ref, "elapsed", age)
+		q.inquire(ctx)
+		for ref, age := range q.doubt.overdue(time.Now(), q.cfg.AlertAfter, q.isSettling) {
+			q.alerts.raiseIfPrepared(noDecision, ref, "elapsed", age)
 		}
 	}
 }
@@ -75,38 +81,38 @@ func (s *Server) rescanSoon() {
 }
 
 // rescan synchronises the in-doubt set with the resource manager's prepared branches.
-func (s *Server) rescan(ctx context.Context) {
-	ctx, done := s.timeouts.rescan.Start(ctx, cleanupTimeout)
+func (q *inquirer) rescan(ctx context.Context) {
+	ctx, done := q.rescanTimeout.Start(ctx, cleanupTimeout)
 	defer done()
-	gone, err := s.doubt.rescan(ctx, s.rm, s.cfg.InquiryDelay)
+	gone, err := q.doubt.rescan(ctx, q.rm, q.cfg.InquiryDelay)
 	if err != nil {
-		s.warnUnlessDown("cannot list the prepared branches, trying again later", "error", err)
+		q.warnUnlessDown("cannot list the prepared branches, trying again later", "error", err)
 	}
 	for _, ref := range gone {
-		s.alerts.resolve(ref, branchAlerts...)
+		q.alerts.resolve(ref, branchAlerts...)
 	}
 }
 
 // inquire sends inquiries for all due branches, in batches. After an unanswered batch it skips the rest, so
 // that hanging nodes do not delay rescans and alerts.
-func (s *Server) inquire(ctx context.Context) {
+func (q *inquirer) inquire(ctx context.Context) {
 	var refs []resource.Ref
-	for _, ref := range s.doubt.due(time.Now()) {
-		if ref.Attempt.Generation >= s.fence.binding.Load().Generation {
+	for _, ref := range q.doubt.due(time.Now()) {
+		if ref.Attempt.Generation >= q.fence.binding.Load().Generation {
 			refs = append(refs, ref)
 			continue
 		}
 		// The restored log may lack the transaction, so the cluster's answer would be unreliable (P14).
-		s.doubt.postpone(ref, operatorDelay, true)
-		s.alerts.resolve(ref, alertInDoubt) // superseded by the alert below
-		s.alerts.raiseIfPrepared(lostGeneration, ref)
+		q.doubt.postpone(ref, operatorDelay, true)
+		q.alerts.resolve(ref, alertInDoubt) // superseded by the alert below
+		q.alerts.raiseIfPrepared(lostGeneration, ref)
 	}
-	reached := len(refs) > 0 && !s.mayBeAtPoint(ctx)
+	reached := len(refs) > 0 && !q.mayBeAtPoint(ctx)
 	for batch := range slices.Chunk(refs, maxBatch) {
 		var answers map[resource.Ref]pb.BranchOutcome_Answer
-		asked := s.fence.epoch.now()
+		asked := q.fence.epoch.now()
 		if reached {
-			answers = s.queryOutcomes(ctx, batch, asked)
+			answers = q.queryOutcomes(ctx, batch, asked)
 			reached = len(answers) > 0
 		}
 		if ctx.Err() != nil {
@@ -115,34 +121,34 @@ func (s *Server) inquire(ctx context.Context) {
 
 		var presumed []resource.Ref
 		for _, ref := range batch {
-			s.handleAnswer(ref, answers[ref])
+			q.handleAnswer(ref, answers[ref])
 			if answers[ref] == pb.BranchOutcome_PRESUMED_ABORT {
 				presumed = append(presumed, ref)
 			}
 		}
-		s.rollBackPresumed(ctx, presumed, asked)
+		q.rollBackPresumed(ctx, presumed, asked)
 	}
 }
 
 // handleAnswer acts on the cluster's answer for one branch. Only COMMIT and ABORT settle it (P7).
-func (s *Server) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) {
-	s.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
+func (q *inquirer) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) {
+	q.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
 	delay, alerted := waitDelay, false
 	switch answer {
 	case pb.BranchOutcome_ANSWER_UNSPECIFIED:
 		delay = unansweredDelay
 	case pb.BranchOutcome_COMMIT, pb.BranchOutcome_ABORT:
-		s.settleLater(ref, answer == pb.BranchOutcome_COMMIT, 0)
+		q.settleLater(ref, answer == pb.BranchOutcome_COMMIT, 0)
 	case pb.BranchOutcome_FORGOTTEN:
 		delay, alerted = operatorDelay, true
-		s.alerts.resolve(ref, alertInDoubt)
-		s.alerts.raiseIfPrepared(lostForgotten, ref)
+		q.alerts.resolve(ref, alertInDoubt)
+		q.alerts.raiseIfPrepared(lostForgotten, ref)
 	case pb.BranchOutcome_MISMATCH:
 		delay, alerted = operatorDelay, true
-		s.alerts.resolve(ref, alertInDoubt)
-		s.alerts.raiseIfPrepared(lostMismatch, ref)
+		q.alerts.resolve(ref, alertInDoubt)
+		q.alerts.raiseIfPrepared(lostMismatch, ref)
 	}
-	s.doubt.postpone(ref, delay-rand.N(delay/4), alerted) // jitter only shortens the delay
+	q.doubt.postpone(ref, delay-rand.N(delay/4), alerted) // jitter only shortens the delay
 }
 
 func answerLabel(a pb.BranchOutcome_Answer) string {
@@ -164,10 +170,10 @@ func (s *Server) queryNodes(ctx context.Context, timeout time.Duration, req *pb.
 }
 
 // queryOutcomes returns the cluster's answers for refs. Unanswered branches are missing from the map.
-func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref, e epoch) map[resource.Ref]pb.BranchOutcome_Answer {
+func (q *inquirer) queryOutcomes(ctx context.Context, refs []resource.Ref, e epoch) map[resource.Ref]pb.BranchOutcome_Answer {
 	answers := make(map[resource.Ref]pb.BranchOutcome_Answer, len(refs))
 	// The caller sees an error as missing answers.
-	_ = s.queryNodes(ctx, inquiryTimeout, &pb.OutcomesRequest{Epoch: e.number}, refs, func(resp *pb.OutcomesResponse) bool {
+	_ = q.queryNodes(ctx, inquiryTimeout, &pb.OutcomesRequest{Epoch: e.number}, refs, func(resp *pb.OutcomesResponse) bool {
 		for _, o := range resp.GetOutcomes() {
 			ref := resource.RefFrom(o.GetBranch())
 			// A decision is final: another node's WAIT must not replace it.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -13,18 +14,24 @@ import (
 // markerPause is the shortest time between two passes over the markers.
 const markerPause = time.Second
 
+// markerCleaner keeps the table of markers from growing.
+type markerCleaner struct {
+	*Server
+	timeout retry.Timeout
+	pace    scanPace
+}
+
 // markerLoop deletes the markers that the leader no longer needs, until ctx ends (A8).
-func (s *Server) markerLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
+func (c *markerCleaner) markerLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	after := "" // a pass that fails continues here, so that markers that must stay do not hide the later ones
-	var pace scanPace
-	for s.activity.pause(ctx, pace.endPass(markerPause)) == nil {
-		if s.standsBy() { // the endpoint in use deletes them
+	for c.activity.pause(ctx, c.pace.endPass(markerPause)) == nil {
+		if c.standsBy() { // the endpoint in use deletes them
 			continue
 		}
 		for more := true; more; more = after != "" {
-			next, err := s.deleteMarkers(ctx, db, after, &pace)
+			next, err := c.deleteMarkers(ctx, db, after)
 			if err != nil {
-				s.log.Debug("cannot delete markers now, trying again later", "error", err)
+				c.log.Debug("cannot delete markers now, trying again later", "error", err)
 				break
 			}
 			after = next
@@ -33,8 +40,8 @@ func (s *Server) markerLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 }
 
 // deleteMarkers handles one page. next is the name after which the next page starts, or empty after the last page.
-func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase, after string, pace *scanPace) (next string, err error) {
-	ctx, done := s.timeouts.markers.Start(ctx, settleTimeout)
+func (c *markerCleaner) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase, after string) (next string, err error) {
+	ctx, done := c.timeout.Start(ctx, settleTimeout)
 	defer done()
 	// The markers are read before the question. An earlier "no record" could be from before a branch's Submit.
 	start := time.Now()
@@ -42,7 +49,7 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 	if err != nil {
 		return "", err
 	}
-	pace.observe(start)
+	c.pace.observe(start)
 
 	if len(page) == 0 {
 		return "", nil
@@ -51,8 +58,8 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 		next = page[maxBatch-1].Name
 	}
 	// Markers of a former cluster stay. The leader would reject the whole question for one of them.
-	cluster, err := s.clusterID(ctx)
-	owned := s.owns(cluster)
+	cluster, err := c.clusterID(ctx)
+	owned := c.owns(cluster)
 	if page = slices.DeleteFunc(page, func(m sqldb.Marker) bool { return !owned(m.Branch) }); err != nil || len(page) == 0 {
 		return next, err
 	}
@@ -62,7 +69,7 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 		req.Committed = append(req.Committed, m.Name)
 		req.CommittedAges = append(req.CommittedAges, uint32(max(m.Age, 0)/time.Second))
 	}
-	resp, err := s.askLeader(ctx, forgetInquiryTimeout, req)
+	resp, err := c.askLeader(ctx, forgetInquiryTimeout, req)
 	if err != nil {
 		return "", err
 	}
@@ -75,11 +82,11 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 		}
 	}
 	if len(deletable) > 0 {
-		s.fence.epoch.requireWatermark(resp.GetWatermark())
+		c.fence.epoch.requireWatermark(resp.GetWatermark())
 		if err := db.DeleteMarkers(ctx, deletable); err != nil {
 			return "", err
 		}
-		s.metrics.forgotten.Add(float64(len(deletable)))
+		c.metrics.forgotten.Add(float64(len(deletable)))
 	}
 	return next, nil
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -116,8 +117,14 @@ func (a *applicationSet) orphans(now time.Time) (list []*pb.Orphan) {
 	return list
 }
 
+// orphanResolver resolves the branches that applications have left prepared.
+type orphanResolver struct {
+	*Server
+	listTimeout, settleTimeout retry.Timeout
+}
+
 // orphanLoop settles the application branches whose decision does not arrive by itself, until ctx ends (A4).
-func (s *Server) orphanLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
+func (o *orphanResolver) orphanLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	ticker := time.NewTicker(listEvery)
 	defer ticker.Stop()
 	for {
@@ -126,34 +133,34 @@ func (s *Server) orphanLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 			return
 		case <-ticker.C:
 		}
-		if _, idle := s.activity.idle(); idle {
-			if s.activity.awaitRound(ctx, nil) != nil {
+		if _, idle := o.activity.idle(); idle {
+			if o.activity.awaitRound(ctx, nil) != nil {
 				return
 			}
 			ticker.Reset(listEvery) // or the second list would follow the first at once
 		}
 
-		if err := s.searchOrphans(ctx, db); err != nil {
-			s.log.Debug("cannot search for orphans now, trying again later", "error", err)
+		if err := o.searchOrphans(ctx, db); err != nil {
+			o.log.Debug("cannot search for orphans now, trying again later", "error", err)
 		}
-		s.alertApplications()
+		o.alertApplications()
 	}
 }
 
 // searchOrphans lists the prepared branches and asks about those that the previous list had too.
-func (s *Server) searchOrphans(ctx context.Context, db sqldb.ApplicationDatabase) error {
-	listing, done := s.timeouts.orphans.Start(ctx, cleanupTimeout)
+func (o *orphanResolver) searchOrphans(ctx context.Context, db sqldb.ApplicationDatabase) error {
+	listing, done := o.listTimeout.Start(ctx, cleanupTimeout)
 	listed, err := db.PreparedApplications(listing)
 	done()
 	if err != nil {
 		return err
 	}
-	due, gone := s.apps.update(listed, time.Now())
+	due, gone := o.apps.update(listed, time.Now())
 	for _, b := range gone {
-		s.alerts.resolve(alertRef(b), alertInDoubt, alertSettle, alertLost)
+		o.alerts.resolve(alertRef(b), alertInDoubt, alertSettle, alertLost)
 	}
 	for batch := range slices.Chunk(due, maxBatch) {
-		if err := s.inquireApplications(ctx, db, batch); err != nil {
+		if err := o.inquireApplications(ctx, db, batch); err != nil {
 			return err
 		}
 	}
@@ -161,7 +168,7 @@ func (s *Server) searchOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 }
 
 // inquireApplications asks about branches and starts to apply their decisions. It ignores answers about other branches.
-func (s *Server) inquireApplications(ctx context.Context, db sqldb.ApplicationDatabase, branches []*applicationBranch) error {
+func (o *orphanResolver) inquireApplications(ctx context.Context, db sqldb.ApplicationDatabase, branches []*applicationBranch) error {
 	req := &pb.ApplicationOutcomesRequest{}
 	for _, b := range branches {
 		if time.Since(b.since) >= b.Timeout {
@@ -170,15 +177,15 @@ func (s *Server) inquireApplications(ctx context.Context, db sqldb.ApplicationDa
 			req.Prepared = append(req.Prepared, b.Name)
 		}
 	}
-	resp, err := s.askLeader(ctx, inquiryTimeout, req)
+	resp, err := o.askLeader(ctx, inquiryTimeout, req)
 	lost, answers := setOf(resp.GetLost()), map[string]*pb.ApplicationDecision{}
 	for _, d := range resp.GetDecisions() {
 		answers[d.GetBranch()] = d
 	}
 	var decided []*applicationBranch
 	var decisions []sqldb.ApplicationDecision
-	s.apps.mu.Lock()
-	defer s.apps.mu.Unlock()
+	o.apps.mu.Lock()
+	defer o.apps.mu.Unlock()
 	for _, b := range branches {
 		answer := pb.BranchOutcome_WAIT
 		switch d, ok := decisionFrom(b.Branch, answers[b.Name]); {
@@ -188,28 +195,31 @@ func (s *Server) inquireApplications(ctx context.Context, db sqldb.ApplicationDa
 				b.failures, b.err = b.failures+1, err
 			}
 		case ok:
-			answer = map[bool]pb.BranchOutcome_Answer{true: pb.BranchOutcome_COMMIT, false: pb.BranchOutcome_ABORT}[d.Commit]
+			answer = pb.BranchOutcome_ABORT
+			if d.Commit {
+				answer = pb.BranchOutcome_COMMIT
+			}
 			b.settling = true
 			decided, decisions = append(decided, b), append(decisions, d)
 		case lost[b.Name]:
 			answer, b.lost = pb.BranchOutcome_FORGOTTEN, true
 		}
-		s.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
+		o.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
 	}
 	if len(decided) > 0 { // a slow rollback must not delay later orphans
-		s.spawn(func(ctx context.Context) { s.settleOrphans(ctx, db, decided, decisions) })
+		o.spawn(func(ctx context.Context) { o.settleOrphans(ctx, db, decided, decisions) })
 	}
 	return err
 }
 
 // settleOrphans applies one decision to each of branches. A branch that stays prepared is part of the next inquiry.
-func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase, branches []*applicationBranch, decisions []sqldb.ApplicationDecision) {
+func (o *orphanResolver) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase, branches []*applicationBranch, decisions []sqldb.ApplicationDecision) {
 	start := time.Now()
-	ctx, done := s.timeouts.settleOrphans.Start(ctx, settleTimeout)
+	ctx, done := o.settleTimeout.Start(ctx, settleTimeout)
 	defer done()
-	settlements, err := s.settleApplications(ctx, db, decisions)
-	s.apps.mu.Lock()
-	defer s.apps.mu.Unlock()
+	settlements, err := o.settleApplications(ctx, db, decisions)
+	o.apps.mu.Lock()
+	defer o.apps.mu.Unlock()
 	for i, d := range decisions {
 		b, failure := branches[i], err
 		switch {
@@ -217,10 +227,10 @@ func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 		case settlements[i].Settled == pb.Settled_SETTLED_UNSPECIFIED:
 			failure = errors.New(settlements[i].Message)
 		case settlements[i] == resource.Done:
-			s.reportSettlement(d, resource.Done)
+			o.reportSettlement(d, resource.Done)
 			if d.Presumed {
 				b.freedAt = time.Now()
-				s.apps.freed = slices.Insert(s.apps.freed[:min(len(s.apps.freed), maxOrphans-1)], 0, *b)
+				o.apps.freed = slices.Insert(o.apps.freed[:min(len(o.apps.freed), maxOrphans-1)], 0, *b)
 			}
 		default: // The branch was settled after the list, so the answer may be outdated. It is no sign of a heuristic (A4).
 		}
@@ -233,37 +243,37 @@ func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 			b.decided, b.failures = start, 0
 		}
 		b.failures, b.err = b.failures+1, failure
-		s.metrics.retries.WithLabelValues(decision(d.Commit).String()).Inc()
+		o.metrics.retries.WithLabelValues(decision(d.Commit).String()).Inc()
 	}
 }
 
 // alertApplications raises the alerts of the application branches, and resolves those that another one supersedes.
-func (s *Server) alertApplications() {
-	generation := s.fence.binding.Load().Generation
-	for _, b := range s.apps.list() {
+func (o *orphanResolver) alertApplications() {
+	generation := o.fence.binding.Load().Generation
+	for _, b := range o.apps.list() {
 		ref, age := alertRef(b.Branch), time.Since(b.since)
 		var c condition
 		switch {
-		case !b.decided.IsZero() && time.Since(b.decided) >= s.cfg.AlertAfter:
+		case !b.decided.IsZero() && time.Since(b.decided) >= o.cfg.AlertAfter:
 			c = cannotSettle
 		case b.lost && b.Generation < generation:
 			c = lostGeneration
 		case b.lost: // it is older than a restore of its database
 			c = lostForgotten
 		case !b.decided.IsZero():
-			s.alerts.resolve(ref, alertInDoubt)
+			o.alerts.resolve(ref, alertInDoubt)
 			continue
-		case age >= b.Timeout+s.cfg.AlertAfter: // until its timeout, the run may still be working
+		case age >= b.Timeout+o.cfg.AlertAfter: // until its timeout, the run may still be working
 			c = noDecision
 		default:
 			continue
 		}
-		s.alerts.resolve(ref, slices.DeleteFunc([]string{alertInDoubt, alertSettle, alertLost}, func(k string) bool { return k == c.kind })...)
+		o.alerts.resolve(ref, slices.DeleteFunc([]string{alertInDoubt, alertSettle, alertLost}, func(k string) bool { return k == c.kind })...)
 		if b.err == nil || b.lost && c != cannotSettle {
-			s.alerts.raise(c, ref, "elapsed", age)
+			o.alerts.raise(c, ref, "elapsed", age)
 		} else {
-			s.alerts.raise(c, ref, "elapsed", age, "error", b.err)
-			s.alerts.recordFailures(c.kind, ref, b.failures, b.err)
+			o.alerts.raise(c, ref, "elapsed", age, "error", b.err)
+			o.alerts.recordFailures(c.kind, ref, b.failures, b.err)
 		}
 	}
 }

@@ -50,43 +50,54 @@ func (r *reachability) unreachable() bool {
 // the resource manager is no ApplicationDatabase.
 func (s *Server) Pings() <-chan Ping { return s.reach.results }
 
+// pinger checks whether this process reaches its database.
+type pinger struct {
+	*Server
+	timeout   retry.Timeout
+	outageLog OutageLog
+}
+
+func newPinger(s *Server) *pinger {
+	return &pinger{Server: s, outageLog: OutageLog{Logger: s.log, Failure: "cannot reach the database; retrying", Recovered: "the database answers again"}}
+}
+
 // pingLoop pings the database until ctx ends. While that is idle, it also hands out the turns of the other loops.
-func (s *Server) pingLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
+func (p *pinger) pingLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	var pinged time.Time
 	nextTurn := time.Now().Add(turnEvery)
-	for ; ctx.Err() == nil; s.awaitPing(ctx) {
-		if s.awaitsDecision() {
-			s.activity.markBusy()
+	for ; ctx.Err() == nil; p.awaitPing(ctx) {
+		if p.awaitsDecision() {
+			p.activity.markBusy()
 		}
 
 		// Polling starts a little early, so that the loops make no break while a long branch is running.
 		switch {
-		case !s.activity.idleWithin(idlePingEvery): // the other loops find the branches
+		case !p.activity.idleWithin(idlePingEvery): // the other loops find the branches
 			pinged = time.Now()
-			s.ping(ctx, s.readIncarnation)
+			p.ping(ctx, p.readIncarnation)
 
-		case s.standsBy(): // the endpoint in use finds them
-			if s.reach.failing.Load() || time.Since(pinged) >= standbyPingEvery {
+		case p.standsBy(): // the endpoint in use finds them
+			if p.reach.failing.Load() || time.Since(pinged) >= standbyPingEvery {
 				pinged = time.Now()
-				s.ping(ctx, s.readIncarnation)
+				p.ping(ctx, p.readIncarnation)
 			}
 
 		default:
-			s.ping(ctx, db.Poll)
+			p.ping(ctx, db.Poll)
 			if !time.Now().Before(nextTurn) { // right after a ping, so that the round finds a free connection
 				nextTurn = time.Now().Add(turnEvery)
-				wake(s.activity.turns)
+				wake(p.activity.turns)
 			}
 		}
 	}
 }
 
 // awaitPing waits until the next ping is due, or ctx ends.
-func (s *Server) awaitPing(ctx context.Context) {
+func (p *pinger) awaitPing(ctx context.Context) {
 	if retry.Sleep(ctx, busyPingEvery) != nil {
 		return
 	}
-	if resumed, idle := s.activity.idle(); idle {
+	if resumed, idle := p.activity.idle(); idle {
 		select {
 		case <-time.After(idlePingEvery - busyPingEvery):
 		case <-resumed:
@@ -96,26 +107,26 @@ func (s *Server) awaitPing(ctx context.Context) {
 }
 
 // awaitsDecision reports whether something in the database waits for the cluster or an operator. It is not idle then.
-func (s *Server) awaitsDecision() bool {
-	prepared, _ := s.oldest()
+func (p *pinger) awaitsDecision() bool {
+	prepared, _ := p.oldest()
 	return prepared > 0
 }
 
-func (s *Server) readIncarnation(ctx context.Context) (sqldb.PollResult, error) {
-	id, err := s.rm.Identity(ctx)
+func (p *pinger) readIncarnation(ctx context.Context) (sqldb.PollResult, error) {
+	id, err := p.rm.Identity(ctx)
 	return sqldb.PollResult{Incarnation: id.Incarnation}, err
 }
 
 // ping runs one statement, and records its result.
-func (s *Server) ping(ctx context.Context, statement func(context.Context) (sqldb.PollResult, error)) {
+func (p *pinger) ping(ctx context.Context, statement func(context.Context) (sqldb.PollResult, error)) {
 	// The statement gets more and more time, so a timer reports the silence.
 	reported := make(chan struct{})
 	silent := time.AfterFunc(pingTimeout, func() {
 		defer close(reported)
-		s.recordPing(Ping{Err: errSilent})
+		p.recordPing(Ping{Err: errSilent})
 	})
 
-	limited, done := s.timeouts.ping.Start(ctx, 2*pingTimeout)
+	limited, done := p.timeout.Start(ctx, 2*pingTimeout)
 	defer done()
 	found, err := statement(limited)
 	if late := !silent.Stop(); late {
@@ -124,24 +135,24 @@ func (s *Server) ping(ctx context.Context, statement func(context.Context) (sqld
 	}
 
 	if found.Branches {
-		s.activity.markBusy()
+		p.activity.markBusy()
 	}
 	if ctx.Err() == nil {
-		s.recordPing(Ping{Incarnation: found.Incarnation, Err: err})
+		p.recordPing(Ping{Incarnation: found.Incarnation, Err: err})
 	}
 }
 
-func (s *Server) recordPing(p Ping) {
-	wasFailing := s.reach.failing.Swap(p.Err != nil)
-	if wasFailing && p.Err == nil {
-		s.rescanSoon() // a restart or a failover may have brought branches back
+func (p *pinger) recordPing(result Ping) {
+	wasFailing := p.reach.failing.Swap(result.Err != nil)
+	if wasFailing && result.Err == nil {
+		p.rescanSoon() // a restart or a failover may have brought branches back
 	}
 
-	if !s.cfg.InNode { // a node logs this together with the other problems of its agent
-		s.outageLog.Report(p.Err)
+	if !p.cfg.InNode { // a node logs this together with the other problems of its agent
+		p.outageLog.Report(result.Err)
 	}
 	select {
-	case s.reach.results <- p:
+	case p.reach.results <- result:
 	default:
 	}
 }

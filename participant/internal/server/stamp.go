@@ -42,13 +42,13 @@ func (s *Server) Stamp(ctx context.Context, req *pb.StampRequest) (_ *pb.StampRe
 // mayBeAtPoint reports whether the server may have been recovered to a restore point. Its prepared branches must then
 // stay as they are, even if the cluster remembers their commit (S7). Once a fence has named an instance, the agent
 // reaches only one that the leader has chosen.
-func (s *Server) mayBeAtPoint(ctx context.Context) bool {
-	f := &s.fence.epoch
+func (q *inquirer) mayBeAtPoint(ctx context.Context) bool {
+	f := &q.fence.epoch
 	if f.db == nil || f.current.Load() != nil {
 		return false
 	}
 
-	ctx, done := s.timeouts.stamp.Start(ctx, cleanupTimeout)
+	ctx, done := q.stampTimeout.Start(ctx, cleanupTimeout)
 	defer done()
 	found, err := f.db.ListInstances(ctx, &pb.ListInstancesRequest{})
 	return err != nil || slices.ContainsFunc(found.GetInstances(), func(i *pb.Instance) bool { return i.GetStamp() != "" && !i.GetAdmitted() })

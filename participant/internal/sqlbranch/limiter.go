@@ -14,15 +14,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-const (
-	// The limit grows by one after growAfter*limit consecutive branches without a conflict.
-	growAfter = 8
-	// Load shedding starts when the head of the queue has waited 1/shedDivisor of its budget. A waiting branch is
-	// rejected when only 1/reserveDivisor of its budget remains.
-	shedDivisor, reserveDivisor = 8, 2
-	// recountAfter is how long branches wait at the PreparedLimit before Recount is called.
-	recountAfter = 100 * time.Millisecond
-)
+// recountAfter is how long branches wait at the PreparedLimit before Recount is called.
+const recountAfter = 100 * time.Millisecond
 
 // errCapacity means that a branch was not executed because too many branches are prepared, and none was settled
 // while it waited.
@@ -31,22 +24,20 @@ var errCapacity = errors.New("too many branches are prepared in the database")
 // errContended means that a branch was not executed because other branches held all slots for too long.
 var errContended = errors.New("timed out waiting for other transactions to release their locks or connections")
 
-// Limiter limits how many branches execute concurrently. Branches can deadlock across databases, and only the
-// lock timeout resolves that (P12), so high concurrency lowers throughput on hot rows. A conflict therefore
-// halves the limit, and a run without conflicts raises it by one. Waiting branches are admitted by priority, so
-// that the agents of different databases admit the same transactions first.
+// Limiter limits how many branches execute concurrently. The branch at the head of its waitQueue starts when:
 //
-// Admission also pauses at the PreparedLimit and while settlements back up: clients that wait only for the
-// decision could otherwise submit faster than the database commits. Settlements never wait for the Limiter.
+//   - fewer branches are executing than the adaptiveLimit allows,
+//   - the database has room for another prepared branch (PreparedLimit), and
+//   - settlements are keeping up. Clients that wait only for the decision could otherwise submit faster than the
+//     database commits. Settlements themselves never wait for the Limiter.
 type Limiter struct {
-	maxActive, settlers int
-	prepared            PreparedLimit
+	maxSettling int
+	prepared    PreparedLimit
 
 	mu         sync.Mutex // guards the fields below
-	limit      int
+	limit      adaptiveLimit
+	waiting    waitQueue
 	active     int
-	streak     int // consecutive branches without a conflict at this limit
-	waiting    []*waiter
 	admissions uint64 // since the start
 	settling   int    // queued or in flight
 	recounting bool   // a recount is scheduled
@@ -60,18 +51,10 @@ type PreparedLimit struct {
 	Recount func()     // refreshes Count, because other processes settle branches too
 }
 
-// waiter is a queued branch.
-type waiter struct {
-	participant.Work
-	overdue    time.Time  // load shedding starts if it heads the queue after this time
-	admissions uint64     // of the Limiter when it was queued
-	admitted   chan error // receives nil on admission, or the reason for rejection
-}
-
 // NewLimiter returns a Limiter with up to maxActive slots. settlers is the number of settlements that can run
 // concurrently; admission pauses while more than twice as many are pending.
 func NewLimiter(maxActive, settlers int, prepared PreparedLimit) *Limiter {
-	return &Limiter{maxActive: maxActive, settlers: settlers, prepared: prepared, limit: maxActive}
+	return &Limiter{maxSettling: 2 * settlers, prepared: prepared, limit: adaptiveLimit{current: maxActive, ceiling: maxActive}}
 }
 
 // TrackSettlement counts a pending Commit or Rollback of a prepared branch until done is called.
@@ -106,6 +89,7 @@ func (l *Limiter) acquire(ctx context.Context, w participant.Work) error {
 	left := Budget(ctx)
 	t := &waiter{Work: w, admitted: make(chan error, 1), overdue: time.Now().Add(left / shedDivisor)}
 	l.enqueue(t)
+
 	late := time.NewTimer(left - left/reserveDivisor)
 	defer late.Stop()
 	var cause error
@@ -116,13 +100,14 @@ func (l *Limiter) acquire(ctx context.Context, w participant.Work) error {
 	case <-ctx.Done():
 		cause = context.Cause(ctx)
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if at := slices.Index(l.waiting, t); at >= 0 {
 		if cause == nil && l.exhausted(t) {
 			cause = errCapacity
 		}
-		l.remove(at, cmp.Or(cause, errContended))
+		l.waiting.remove(at, cmp.Or(cause, errContended))
 	}
 	return <-t.admitted // nil if it was admitted concurrently
 }
@@ -130,36 +115,18 @@ func (l *Limiter) acquire(ctx context.Context, w participant.Work) error {
 // exhausted reports whether the PreparedLimit has let no branch in since t was queued. l.mu must be held.
 func (l *Limiter) exhausted(t *waiter) bool { return l.admissions == t.admissions && !l.hasCapacity() }
 
-// remove dequeues a waiter and sends it its result.
-func (l *Limiter) remove(at int, err error) {
-	l.waiting[at].admitted <- err
-	l.waiting = slices.Delete(l.waiting, at, at+1)
-}
-
-// enqueue inserts t by priority (P12). If the head of the queue is overdue, it rejects one waiter, whose
+// enqueue queues t. If the head of the queue is overdue, it rejects one waiter, whose
 // transaction the leader then retries. That would not help if the capacity is exhausted.
 func (l *Limiter) enqueue(t *waiter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	at, _ := slices.BinarySearchFunc(l.waiting, t, func(a, b *waiter) int {
-		return cmp.Or(a.Priority.Compare(b.Priority), a.Attempt.Compare(b.Attempt))
-	})
-	l.waiting, t.admissions = slices.Insert(l.waiting, at, t), l.admissions
+	t.admissions = l.admissions
+	l.waiting.insert(t)
 	l.grant()
-	if len(l.waiting) > 0 && time.Now().After(l.waiting[0].overdue) && !l.exhausted(l.waiting[0]) {
-		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), errContended)
-	}
-}
 
-// compareVictims orders waiters for load shedding: the smallest is rejected, and restarted transactions come
-// last. It hashes the attempt so that all agents reject the same transactions. If two agents at twice their
-// capacity chose independently, a quarter of the transactions would commit instead of half.
-func compareVictims(a, b *waiter) int {
-	hash := func(t *waiter) uint64 { return t.Attempt.Sequence * 0x9E3779B97F4A7C15 }
-	if restarted := a.Priority != a.Attempt; restarted != (b.Priority != b.Attempt) {
-		return map[bool]int{true: 1, false: -1}[restarted]
+	if l.waiting.isOverdue() && !l.exhausted(l.waiting[0]) {
+		l.waiting.shed()
 	}
-	return cmp.Compare(hash(a), hash(b))
 }
 
 // release frees a slot. conflict reports whether the branch failed to get its locks.
@@ -167,18 +134,14 @@ func (l *Limiter) release(conflict bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.active--
-	if conflict {
-		l.limit, l.streak = max(1, l.limit/2), 0
-	} else if l.streak++; l.limit < l.maxActive && l.streak >= growAfter*l.limit {
-		l.limit, l.streak = l.limit+1, 0
-	}
+	l.limit.observe(conflict)
 	l.grant()
 }
 
 // grant gives free slots to the first waiters. l.mu must be held.
 func (l *Limiter) grant() {
-	for l.active < l.limit && l.settling <= 2*l.settlers && len(l.waiting) > 0 && l.hasCapacity() {
-		l.remove(0, nil)
+	for len(l.waiting) > 0 && l.active < l.limit.current && l.settling <= l.maxSettling && l.hasCapacity() {
+		l.waiting.remove(0, nil)
 		l.active++
 		l.admissions++
 	}

@@ -43,8 +43,8 @@ func TestLimiterAdaptsToConflicts(t *testing.T) {
 		if err := c.acquire(t.Context(), priority(1)); err != nil {
 			t.Fatal(err)
 		}
-		if c.release(conflict); c.limit != want {
-			t.Fatalf("limit %d, want %d", c.limit, want)
+		if c.release(conflict); c.limit.current != want {
+			t.Fatalf("limit %d, want %d", c.limit.current, want)
 		}
 	}
 	for _, want := range []int{8, 4, 2, 1, 1} {
