@@ -473,7 +473,7 @@ func (w *workload) missing(before map[string]int) (names []string) {
 func (w *workload) transact() {
 	caller := pick(w.members)
 	p := newPlan(w.members)
-	steps := p.request([]*member{caller}, "")
+	steps := p.request(position{path: []*member{caller}})
 	if len(p.entries) == 0 {
 		return
 	}
@@ -573,7 +573,7 @@ func (w *workload) violation(p *plan, found map[string]int) string {
 			return e.name + " was applied more than once"
 		case n == 1 && !due:
 			return e.name + " was applied, although its call has failed"
-		case n == 0 && due && !e.optional:
+		case n == 0 && due && !e.isWitness:
 			return "it is partly applied"
 		}
 	}

@@ -8,6 +8,18 @@ import (
 )
 
 // plan is one transaction of TestAllOrNothing, and what its callers have reported.
+//
+// A plan is a random tree of requests: the transaction's function calls services, which may call others. Each request
+// inserts uniquely named entries into a ledger table. Afterwards the test expects all of the entries, or none.
+//
+// The exception is an optional call, whose failure the sender catches. To record whether it succeeded, the sender writes
+// a witness entry after it:
+//
+//	write t.1
+//	call A { write t.2 }
+//	try { call B { write t.4 }; write t.3 }
+//
+// If this commits, t.1 and t.2 must exist, and t.4 must exist exactly if its witness t.3 does.
 type plan struct {
 	name    string
 	id      string // if it is chosen
@@ -23,7 +35,7 @@ type plan struct {
 	senders map[*member][]*member
 
 	entries []entry
-	traits  map[string]bool // of the work that is not optional
+	traits  map[string]bool // the features that the work outside optional calls covers
 	reports []Response      // Message is nil if the caller has not answered
 }
 
@@ -38,14 +50,12 @@ func newPlan(members []*member) *plan {
 	}
 }
 
-// entry is a piece of work.
+// entry is a row of the ledger.
 type entry struct {
-	name string
-	// If a request catches the failure of a call, it writes a witness after the call has succeeded. The work of that
-	// call must be applied exactly if the witness is.
-	witness  string
-	optional bool   // it is itself a witness
-	hot      hotRow // to which it also adds 1, if any
+	name      string
+	witness   string // of the innermost optional call around it, or empty
+	isWitness bool
+	hot       hotRow // to which it also adds 1, if any
 }
 
 type hotRow struct {
@@ -55,11 +65,15 @@ type hotRow struct {
 
 func (p *plan) newName() string { return Unique(p.name + ".") }
 
-func (p *plan) has(trait, witness string) {
-	if witness == "" {
-		p.traits[trait] = true
-	}
+// position is the place of a request in the tree.
+type position struct {
+	path    []*member // from the transaction's caller to the member that handles the request
+	witness string    // of the innermost optional call on the path, or empty
 }
+
+func (at position) handler() *member { return at.path[len(at.path)-1] }
+func (at position) inService() bool  { return len(at.path) > 1 }
+func (at position) isRequired() bool { return at.witness == "" }
 
 func (p *plan) write(pool string, e entry) Step {
 	p.entries = append(p.entries, e)
@@ -74,12 +88,12 @@ func (p *plan) free(m *member) []string {
 	})
 }
 
-// request returns the steps of the last member of path, which leads from the transaction's caller through services.
-func (p *plan) request(path []*member, witness string) []Step {
-	inService := len(path) > 1
-	steps, pools := p.writes(path[len(path)-1], inService, witness)
-	calls, optional := p.calls(path, pools, witness)
+// request returns the steps of a request, including those of the requests that it sends.
+func (p *plan) request(at position) []Step {
+	steps, pools := p.writes(at)
+	calls, optional := p.calls(at, pools)
 
+	// Optional calls come last and in sequence, because their witnesses need a branch that has already begun.
 	switch {
 	case len(calls) > 1 && !optional && oneIn(2):
 		steps = append(steps, Parallel(calls...).With("cancel", oneIn(2)))
@@ -89,7 +103,7 @@ func (p *plan) request(path []*member, witness string) []Step {
 		steps = append(steps, calls...)
 	}
 
-	if inService && p.independent {
+	if at.inService() && p.independent {
 		steps = append([]Step{Op("independent")}, steps...)
 	}
 	if oneIn(30) {
@@ -99,7 +113,9 @@ func (p *plan) request(path []*member, witness string) []Step {
 }
 
 // writes returns a request's own work, and the pools that it uses.
-func (p *plan) writes(m *member, inService bool, witness string) (steps []Step, pools []string) {
+func (p *plan) writes(at position) (steps []Step, pools []string) {
+	m, inService := at.handler(), at.inService()
+
 	// A diamond needs three of the four databases, so its requests take as few as they can.
 	if !inService && (p.diamond || oneIn(3)) {
 		return nil, nil
@@ -112,14 +128,17 @@ func (p *plan) writes(m *member, inService bool, witness string) (steps []Step, 
 	for _, pool := range pools {
 		d := m.databases[pool]
 		switch {
-		case inService && p.hold:
+		case inService && p.hold: // a later call to the same service continues the branch
 			p.users[d] = m
-		case !inService || !p.independent:
+		case inService && p.independent: // the database stays free for other calls
+		default:
 			p.users[d] = nil
 		}
 
-		p.has("at "+d.Participants[0], witness)
-		e := entry{name: p.newName(), witness: witness}
+		if at.isRequired() {
+			p.traits["at "+d.Participants[0]] = true
+		}
+		e := entry{name: p.newName(), witness: at.witness}
 		if oneIn(6) && !p.independent {
 			e.hot = hotRow{d, 1 + seed.Rand.Int64N(hotRows)}
 			steps = append(steps, Begin(pool, Add(pool, e.hot.row, 1), p.write(pool, e)))
@@ -136,8 +155,10 @@ func (p *plan) callees(depth int) []*member {
 	switch {
 	case depth == 2:
 		return nil
+	case p.diamond && depth == 0:
+		return p.members[:2]
 	case p.diamond:
-		return [][]*member{p.members[:2], p.members[2:3]}[depth]
+		return p.members[2:3]
 	case depth == 1:
 		return pick([][]*member{{}, {first}})
 	case p.hold:
@@ -147,40 +168,45 @@ func (p *plan) callees(depth int) []*member {
 }
 
 // calls returns the calls of a request that has written through pools, and whether it catches the failure of any.
-func (p *plan) calls(path []*member, pools []string, witness string) (calls []Step, optional bool) {
-	for _, callee := range p.callees(len(path) - 1) {
-		callsBackIntoHold := p.hold && slices.Contains(path[1:], callee)
+func (p *plan) calls(at position, pools []string) (calls []Step, optional bool) {
+	for _, callee := range p.callees(len(at.path) - 1) {
+		callsBackIntoHold := p.hold && slices.Contains(at.path[1:], callee)
 		if callsBackIntoHold || len(p.free(callee)) == 0 {
 			continue
 		}
 
 		// Without the header, the route /required refuses the call. Another route would commit it alone.
-		url, onward := callee.front+"/required", append(slices.Clip(path), callee)
+		url := callee.front + "/required"
+		onward := position{path: append(slices.Clip(at.path), callee), witness: at.witness}
 		if len(pools) > 0 && oneIn(3) {
 			// The witness is in a branch that has begun, so it cannot fail unless the whole request does.
-			e := entry{name: p.newName(), witness: witness, optional: true}
-			calls, optional = append(calls, Try(Call(url, p.request(onward, e.name)...), p.write(pools[0], e))), true
+			e := entry{name: p.newName(), witness: at.witness, isWitness: true}
+			onward.witness = e.name
+			call := Call(url, p.request(onward)...)
+			calls = append(calls, Try(call, p.write(pools[0], e)))
+			optional = true
 			continue
 		}
 
-		if witness == "" {
-			p.noteCall(path, callee)
+		if at.isRequired() {
+			p.noteCall(at, callee)
 		}
-		calls = append(calls, Call(url, p.request(onward, witness)...))
+		calls = append(calls, Call(url, p.request(onward)...))
 	}
 	return calls, optional
 }
 
 // noteCall adds the traits of a call that is not optional.
-func (p *plan) noteCall(path []*member, callee *member) {
+func (p *plan) noteCall(at position, callee *member) {
 	p.traits["through a service in "+callee.language] = true
 	if p.independent {
 		p.traits["with independent calls"] = true
 	}
 
 	var sender *member
-	if len(path) > 1 {
-		sender, p.traits["with a nested call"] = path[len(path)-1], true
+	if at.inService() {
+		sender = at.handler()
+		p.traits["with a nested call"] = true
 	}
 	if !p.hold {
 		return
