@@ -124,8 +124,8 @@ type replicas struct {
 	log      []logEntry
 	// History for checking the invariants.
 	decided   map[Attempt]bool   // I1: whether the decision was COMMIT
-	begun     map[Attempt]bool   // I2
-	seen      map[*Txn][]byte    // I5
+	begun     map[Attempt]bool   // an attempt begins at most once (I2)
+	seen      map[*Txn][]byte    // a stored Txn is never modified (I5)
 	runs      map[[2]string]bool // A3: by id and run; true if it has begun, false if it was refused
 	snapshots []savedSnapshot
 	// changes are the positions that Changes must return.

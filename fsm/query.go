@@ -90,8 +90,8 @@ func (m *Machine) NewestBegun(generation uint32, term uint64) Attempt {
 	return m.attempts.newest(Attempt{Generation: generation, Term: term})
 }
 
-// BranchStatus is the status of one branch of one attempt in this replica's state. P7 defines which nodes may
-// report each status.
+// BranchStatus is the status of one branch of one attempt in this replica's state. A replica may lag, so not
+// every node may report every status to a participant (P7).
 type BranchStatus uint8
 
 // The kinds of BranchStatus.

@@ -158,7 +158,7 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 	case err != nil:
 		return x.s.voteOn(ctx, err)
 	case overlay:
-		return vote, errInUse // I1 of package sqlbranch
+		return vote, errInUse // a leftover overlay must be folded first (I1 of package sqlbranch)
 	case !drainAllows:
 		return resource.Aborted(pb.Reason_CONFLICT, sqlbranch.Draining), nil
 	case closed:

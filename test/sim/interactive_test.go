@@ -104,7 +104,7 @@ func (l *load) startRuns(ctx context.Context) {
 // execute does the work of the run and ends it. It returns how it ended.
 func (r *run) execute() string {
 	status, err := r.client.Status(r.sim.within(time.Second), "")
-	if err != nil || status.GetLeader() == "" { // L8
+	if err != nil || status.GetLeader() == "" { // without a leader, no new run starts (L8)
 		return "no leader"
 	}
 	r.req.Since, r.started = new(status.GetIndex()), time.Now()

@@ -114,7 +114,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
             raise Abort(types_pb2.Reason.MISMATCH, "this attempt is held with other content")
         if attempt < floor:
             raise Refused("BELOW_FLOOR", "the attempt is decided or can never begin")
-        done = self.rows("SELECT 1 FROM ended WHERE id = ? AND committed AND attempt < ?", id, attempt[:4])  # P14
+        done = self.rows("SELECT 1 FROM ended WHERE id = ? AND committed AND attempt < ?", id, attempt[:4])  # in an older generation
         if (lost := held and older < attempt[:4]) and attempt > (newest or b""):  # held since an older generation (P14)
             self.db.execute(END, [id, attempt, digest, False])
         if done or lost:

@@ -149,7 +149,7 @@ func (s *Server) checkVote(ctx context.Context, w resource.Work, v resource.Vote
 	return v, nil
 }
 
-// abortOversized rolls back a branch whose result is too large to send. This respects P5: every earlier Prepare
+// abortOversized rolls back a branch whose result is too large to send. This breaks no vote (P5): every earlier Prepare
 // had the same result, so PREPARED was never sent.
 func (s *Server) abortOversized(ctx context.Context, w resource.Work, size int) (resource.Vote, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)

@@ -57,7 +57,8 @@ func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailur
 	return current // its server may only refuse new connections
 }
 
-// choose applies F3 to a survey. It returns the current instance, its successor, or nil, and raises or ends the alert.
+// choose picks the server to use: it follows a failover, but never leaves a working primary for a copy (F3).
+// It returns the current instance, its successor, or nil, and raises or ends the alert.
 func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighting {
 	// A former primary that has lost its synchronous standby still looks writable. So ask again, with a test write there.
 	if currentLooksWritable := s.sightings[d.Instance] != nil; currentLooksWritable && s.hasSuccessor(d) {

@@ -95,8 +95,8 @@ func (rs *Runs) refuseTimedOut(ctx context.Context, participant string, branches
 	return nil
 }
 
-// DecisionOf is the table of A4. It returns the decision of a prepared branch whose run has the given record or
-// refusal. If there is none, lost reports whether the branch waits for an operator (A7).
+// DecisionOf returns the decision of a prepared branch whose run has the given record or
+// refusal (A4). If there is none, lost reports whether the branch waits for an operator (A7).
 func (rs *Runs) DecisionOf(participant string, b receipt.Branch, rec *fsm.Txn, refusal fsm.Refusal) (_ *pb.ApplicationDecision, lost bool) {
 	d := &pb.ApplicationDecision{Branch: b.Name, Outcome: pb.Outcome_ABORT}
 	switch {

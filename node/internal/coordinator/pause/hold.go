@@ -50,16 +50,18 @@ func (s *Pauses) ProposeCommit(t Transaction, c *fsmpb.Command, delay time.Durat
 	})
 }
 
-// Awaits reports whether a pause may have to wait for t, which then skips the delay of A5 (S1).
+// Awaits reports whether a pause may have to wait for t, whose decision is then sent to the agents at once, without
+// giving the caller time to settle its own branches (A5, S1).
 func (s *Pauses) Awaits(t Transaction) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.current.covers(t)
 }
 
-// catchUpAndHold applies S1 to S3.
+// catchUpAndHold waits for the backlog of commits (S1), holds back new ones (S2), and then waits for those that were
+// proposed in between (S3).
 func (s *Pauses) catchUpAndHold(ctx context.Context, p *pause, limit time.Duration) error {
-	// Commits still flow during these steps. So no transaction waits for the delay of A5, or for a database that is dead.
+	// Commits still flow during these steps, so a slow or dead database does not stall other transactions.
 	if err := s.checkPausable(ctx, p); err != nil {
 		return err
 	}

@@ -220,7 +220,7 @@ func (t *transaction) addCaller(ctx context.Context) (remove func()) {
 	}
 }
 
-// checkNewID returns an error unless a Submit whose id has no record may begin, in the order of A6. The order matters:
+// checkNewID returns an error unless a Submit whose id has no record may begin (A6). The order of the checks matters:
 // RUN_REFUSED tells the caller that its run has not committed, which is certain only if the earlier checks pass.
 func (rn *Runner) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts []interactive.PreparedBranch) error {
 	// The cluster from before a restore may still be running, and may have rolled back its generation's branches (A7).
