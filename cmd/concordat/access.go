@@ -15,7 +15,7 @@ import (
 func newAccessCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "access",
-		Short: "Set what clients may do, and revoke identities",
+		Short: "Manage permissions and revoke identities",
 		Example: `  concordat access grant client/shop --participant seats,payments
   concordat access list`,
 	}, newAccessListCommand(a), newAccessGrantCommand(a), newAccessRevokeCommand(a), newAccessReinstateCommand(a))
@@ -51,15 +51,16 @@ func (t *text) grants(list ...*pb.Grant) *text {
 func newAccessGrantCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "grant IDENTITY",
-		Short: "Set what a client may do, or lower the role of an operator",
-		Long: `Replace the grant of an identity. It applies to all of its certificates and tokens.
-A client without a grant can use no participant and sees no transaction.
+		Short: "Set a client's permissions, or restrict an operator's role",
+		Long: `Replace the grant of an identity. It applies to all of its certificates and tokens. A
+client without a grant cannot use any participant or see any transaction.
 
 A client that may use a SQL participant can run any statement that the participant allows.
-The ids of the transactions of client/NAME begin with NAME-, unless you choose another prefix.
-One client's prefix must not be the start of another's.
+The transaction ids of client/NAME must start with NAME-, unless you choose another
+prefix. The prefixes of two clients must not overlap.
 
---pause lets a client take consistent reports, and backup/NAME dumps and restore points.`,
+--pause allows a client to run consistent reports, and backup/NAME to create dumps and
+restore points.`,
 		Example: `  concordat access grant client/shop --participant seats,payments --read seats
   concordat access grant backup/points --pause '*'
   concordat access grant operator/bob --role viewer
@@ -69,8 +70,8 @@ One client's prefix must not be the start of another's.
 	req := &pb.Grant{}
 	cmd.Flags().StringSliceVar(&req.Participants, "participant", nil, "participants that its transactions may use, or '*' for all")
 	cmd.Flags().StringSliceVar(&req.Read, "read", nil, "KV participants that it may read outside of transactions, or '*' for all")
-	cmd.Flags().StringSliceVar(&req.Pause, "pause", nil, "participants whose commits it may hold back briefly, or '*' for all")
-	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to the transactions whose ids begin with this text, of at most 12 bytes (default NAME-)")
+	cmd.Flags().StringSliceVar(&req.Pause, "pause", nil, "participants whose commits it may pause briefly, or '*' for all")
+	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to transaction ids with this prefix, at most 12 bytes (default NAME-)")
 	cmd.Flags().BoolVar(&req.AllIds, "all-ids", false, "instead of a prefix: let it see and abort the transactions of all clients")
 	cmd.Flags().StringVar(&req.Role, "role", "", "lower the role of an operator to viewer or client")
 	remove := cmd.Flags().Bool("remove", false, "remove the grant; an operator gets its role back")

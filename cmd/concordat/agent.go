@@ -30,11 +30,12 @@ const (
 	backupHelp = `To make a backup, stop the participant and copy the whole --data-dir.
 After restoring a backup, start the participant once with --new-incarnation, then run
 'concordat participants add NAME --accept-incarnation'. Until then it does not vote.`
-	failoverHelp = `After a restart, failover or restore of the database, the cluster checks whether it has lost
-commits. If not, it continues. Otherwise see 'concordat participants lost-commits --help'.`
+	failoverHelp = `After a restart, failover or restore of the database, the cluster checks whether it has
+lost commits. If none are lost, transactions resume automatically. Otherwise see
+'concordat participants lost-commits --help'.`
 	allowSQLHelp = `The agent executes statements only with --allow-sql. Every client whose grant names the
-participant can then do whatever the database user can. Run one participant with its own
-user for each party that you trust separately. Interactive transactions do not need the flag.
+participant can then do whatever the database user can. Run one participant per trust
+boundary, each with its own database user. Interactive transactions do not need the flag.
 
 `
 )
@@ -185,7 +186,7 @@ func (f *agentFlags) sqlFlags(cmd *cobra.Command, dsn *string, minConnections in
 	flags.StringVar(dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
 	flags.StringVar(&f.spec.PasswordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
 	flags.IntVar(&f.spec.MaxBranches, "max-branches", agentspec.DefaultMaxBranches, "maximum number of branches to execute concurrently, each on its own database connection")
-	flags.IntVar(&f.spec.MaxConnections, "max-connections", 0, fmt.Sprintf("maximum number of connections to the database, at least %d; a low one also lowers --max-branches (default: as many as it can use)", minConnections))
+	flags.IntVar(&f.spec.MaxConnections, "max-connections", 0, fmt.Sprintf("maximum number of connections to the database, at least %d; a low value also lowers --max-branches (default: as many as it can use)", minConnections))
 	flags.BoolVar(&f.spec.AllowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
 	flags.BoolVar(&f.spec.AcceptLostCommits, "accept-lost-commits", false, "continue after a failover that has lost commits, if the cluster can list them all; set it on all agents (default: wait for an operator)")
 	config.Secret(flags, "dsn", config.WithPassword)
@@ -209,10 +210,10 @@ func newAgentPostgresCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "postgres --name NAME --dsn URL --listen host:port",
 		Short: "Run an agent for a PostgreSQL database",
-		Long: `Run an agent for a PostgreSQL database (14 or newer, with max_prepared_transactions
-above 0). It commits or rolls back prepared branches, as the cluster has decided.
-You need this command only for an agent in a separate process: the nodes can run agents
-themselves, with 'concordat server --databases-file'.
+		Long: `Run an agent for a PostgreSQL database (14 or newer, with max_prepared_transactions above
+0). It commits or rolls back prepared branches according to the cluster's decisions. Use
+this command only to run an agent as a separate process; nodes can host agents with
+'concordat server --databases-file'.
 
 In a submitted transaction, a payload lists SQL statements. "rows" is the number of rows that
 a statement must affect or return. Returned rows are the result of the branch.
@@ -235,9 +236,9 @@ func newAgentMySQLCommand(a *app) *cobra.Command {
 		Use:   "mysql --name NAME --dsn DSN --listen host:port",
 		Short: "Run an agent for a MariaDB or MySQL database",
 		Long: `Run an agent for a MariaDB (10.5 or newer, without Galera) or MySQL (8.0.30 or newer)
-database. It commits or rolls back prepared branches, as the cluster has decided.
-You need this command only for an agent in a separate process: the nodes can run agents
-themselves, with 'concordat server --databases-file'.
+database. It commits or rolls back prepared branches according to the cluster's decisions.
+Use this command only to run an agent as a separate process; nodes can host agents with
+'concordat server --databases-file'.
 
 In a submitted transaction, a payload lists SQL statements. "rows" is the number of rows that
 a statement must affect or return. Returned rows are the result of the branch.
@@ -262,7 +263,7 @@ const secretVariable = "CONCORDAT_HTTP_SECRET"
 func newAgentHTTPCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "http --name NAME --url URL --data-dir DIR --secret-file FILE --listen host:port",
-		Short: "Run a participant for an HTTP service that implements try, confirm and cancel",
+		Short: "Run a participant for an HTTP service that implements TCC (try, confirm, cancel)",
 		Long: `Run a participant for an HTTP service written in any language. The service makes a
 reservation in try, finalizes it in confirm and releases it in cancel. Each call is a
 POST to a path under --url, signed with the secret. The participant's journal ensures

@@ -14,7 +14,7 @@ import (
 func newAuditCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "audit",
-		Short: "List the actions of operators",
+		Short: "Show the audit log",
 		Long: `List the audit log, newest record first. The cluster records an action before it runs,
 and its result afterwards. If the result is unknown, the action is still running or its
 node has failed; it may have taken effect. The cluster keeps the last 10,000 records.`,

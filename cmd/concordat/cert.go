@@ -17,7 +17,7 @@ import (
 
 // caFlag adds --ca. The result loads that CA, or returns nil without the flag.
 func caFlag(cmd *cobra.Command) func() (*auth.CA, error) {
-	path := cmd.Flags().String("ca", "", "PEM `file` with a subordinate of your own CA, the CAs above it and its key (default: create a CA)")
+	path := cmd.Flags().String("ca", "", "PEM `file` with your intermediate CA, its chain and its key (default: create a CA)")
 	return func() (*auth.CA, error) {
 		if *path == "" {
 			return nil, nil
@@ -29,10 +29,10 @@ func caFlag(cmd *cobra.Command) func() (*auth.CA, error) {
 func newCertCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "cert",
-		Short: "Issue and renew certificates, and replace the CA",
-		Long: `These commands work on the directory with the CA, which --credentials names. They write
-one file per identity, ROLE-NAME.pem. Copy it to the machine that uses it. A running
-process loads a changed file within 10 seconds; a server also does so on SIGHUP.`,
+		Short: "Issue and renew mTLS certificates, and rotate the CA",
+		Long: `These commands operate on the CA directory given by --credentials. They write one file per
+identity, ROLE-NAME.pem. Copy it to the machine that uses it. A running process loads a
+changed file within 10 seconds; a server also does so on SIGHUP.`,
 		Example: "  concordat cert issue participant seats",
 	}, newCertIssueCommand(a), newCertListCommand(a), newCertRenewCommand(a), newCertRotateCommand(a))
 }
@@ -73,14 +73,14 @@ func (a *app) bindDirectory(cmd *cobra.Command, run func(dir auth.Directory, arg
 func newCertIssueCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "issue ROLE NAME",
-		Short: "Create the credentials file of an identity",
+		Short: "Issue a certificate for an identity",
 		Long: `Create a credentials file with a new key. ROLE is node, participant, client, viewer, backup or
 operator. NAME is the --id of a node, the --name of a participant, or any name otherwise.
 An earlier certificate of the identity stays valid until it expires or is revoked.
 
-The new certificate keeps the hosts of the previous file; to drop them, delete that first.
-A new node with --hosts also gets a configuration file, which advertises the first host.
-A pod in Kubernetes gets further names, as with 'concordat init'.`,
+The new certificate keeps the hosts of the previous file; to drop them, delete that file
+first. A new node with --hosts also gets a configuration file, which advertises the first
+host. A Kubernetes pod gets additional DNS names, as with 'concordat init'.`,
 		Example: `  concordat cert issue participant seats
   concordat cert issue operator ann --validity 720h
   concordat cert issue node n4 --hosts 10.0.0.4,db4.example.com`,
@@ -142,12 +142,12 @@ func newCertListCommand(a *app) *cobra.Command {
 func newCertRenewCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "renew [ROLE/NAME…]",
-		Short: "Replace the keys and certificates of some identities, or of all",
+		Short: "Renew the keys and certificates of some or all identities",
 		Example: `  concordat cert renew
   concordat cert renew node/n1 participant/seats`,
 		Args: cobra.ArbitraryArgs,
 	}
-	validity := cmd.Flags().Duration("validity", 0, "how long the certificates are valid (default: as long as the previous ones were)")
+	validity := cmd.Flags().Duration("validity", 0, "how long the certificates are valid (default: same as before)")
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
 		if err := checkValidity(*validity); err != nil && cmd.Flags().Changed("validity") {
 			return nil, err
@@ -180,13 +180,13 @@ func newCertRotateCommand(a *app) *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use:   "rotate-ca add|switch|remove",
-		Short: "Replace the CA without downtime, in three steps",
-		Long: `Replace the CA in three steps. Each step rewrites all credentials files and ca.pem. Copy
+		Short: "Rotate the CA without downtime, in three steps",
+		Long: `Rotate the CA in three steps. Each step rewrites all credentials files and ca.pem. Copy
 them to every server and client, and wait 10 seconds. Before the next step, run
-'concordat doctor': it names the processes that are behind.
+'concordat doctor' to find processes that still use the old files.
 
-  add     creates the new CA, or takes that of --ca; all files trust both CAs
-  switch  issues all certificates again, by the new CA
+  add     creates the new CA, or uses --ca; all files trust both CAs
+  switch  reissues all certificates from the new CA
   remove  stops trusting the old CA`,
 		Example:   "  concordat cert rotate-ca add",
 		ValidArgs: []string{"add", "switch", "remove"},

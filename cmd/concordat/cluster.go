@@ -26,13 +26,14 @@ func newClusterCommand(a *app) *cobra.Command {
 func newClusterBootstrapCommand(a *app) *cobra.Command {
 	return a.query(a.audited(&cobra.Command{
 		Use:   "bootstrap",
-		Short: "Create a new cluster, once",
-		Long: `Make the waiting nodes a cluster. Start them first, with empty data directories and the
-same --peers. The command waits up to --deadline for all of them, and for a leader.
+		Short: "Initialize a new cluster",
+		Long: `Form a new cluster. Run this once, after starting all nodes with empty data directories
+and the same --peers. The command waits up to --deadline for all of them, and for a
+leader.
 
-It changes nothing if a node in --nodes or --peers does not answer, or belongs to a
-cluster. If it is interrupted, run it again. Do not let a supervisor run it: if all
-nodes had lost their data, it would create an empty cluster in the place of yours.`,
+Nothing changes if a node in --nodes or --peers is unreachable or already belongs to a
+cluster. If the command is interrupted, rerun it. Never run it from a service manager: if
+all nodes lost their data, it would replace your cluster with an empty one.`,
 		Example: `  concordat cluster bootstrap
   concordat cluster bootstrap --config concordat-cluster/admin.yaml --deadline 5m`,
 	}), func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
@@ -44,10 +45,9 @@ nodes had lost their data, it would create an empty cluster in the place of your
 func newClusterTransferCommand(a *app) *cobra.Command {
 	return a.query(a.audited(&cobra.Command{
 		Use:   "transfer [NODE]",
-		Short: "Transfer the leadership to another node",
-		Long: `Transfer the leadership to NODE, or by default to the most up-to-date node. That node
-catches up first, then continues the transactions in flight. New transactions wait
-briefly.`,
+		Short: "Transfer leadership to another node",
+		Long: `Transfer leadership to NODE, or by default to the most up-to-date node. That node catches
+up first, then takes over the in-flight transactions. New transactions wait briefly.`,
 		Example: `  concordat cluster transfer
   concordat cluster transfer n2`,
 		Args: cobra.MaximumNArgs(1),
@@ -65,17 +65,17 @@ func newClusterRemoveCommand(a *app) *cobra.Command {
 		Use:   "remove NODE",
 		Short: "Remove a node from the cluster",
 		Long: `Remove a running or lost node. A leader first transfers its leadership. A running node
-exits a few seconds later, and cannot return with its data. The removal also revokes
+exits a few seconds later, and cannot rejoin with its old data. The removal also revokes
 node/NODE, so none of its certificates can join again until 'concordat access reinstate'.
 
-The cluster refuses unless a majority of the remaining voters responds. With --force it
-then stops deciding transactions until enough of them are back. If the quorum is already
-lost, see 'concordat cluster recover'.`,
+The removal is refused unless a majority of the remaining voters is reachable. If you
+override this with --force, no transaction is decided until enough of them are back. If
+the quorum is already lost, see 'concordat cluster recover'.`,
 		Example: "  concordat cluster remove n3",
 		Args:    cobra.ExactArgs(1),
 	})
 	a.clientFlags(cmd)
-	force := cmd.Flags().Bool("force", false, "remove the node although the cluster loses its quorum; needs --reason")
+	force := cmd.Flags().Bool("force", false, "remove the node even if the cluster loses quorum; requires --reason")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if *force && strings.TrimSpace(a.reason) == "" {
 			return usageErrorf("--force: explain with --reason why the cluster may lose its quorum")

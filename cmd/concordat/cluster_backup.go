@@ -18,14 +18,15 @@ import (
 func newClusterBackupCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "backup FILE",
-		Short: "Save the cluster's state to a file, without the databases",
+		Short: "Back up the cluster's state (not your databases)",
 		Long: `Save the cluster's state at one log index to a compressed file. Any node can serve the
 backup while transactions run. The command verifies the backup before it creates or
-replaces FILE. If FILE is -, the backup goes to standard output and its summary to standard
-error. A backup does not contain the participants' data: see docs/operate/backup.md. For
-backups of the databases that fit together, use 'concordat dump' or 'concordat restore-point'.
+replaces FILE. If FILE is -, the backup goes to standard output and its summary to
+standard error. A backup does not contain the participants' data: see
+docs/operate/backup.md. For mutually consistent database backups, use 'concordat dump' or
+'concordat restore-point'.
 
-It needs the credentials of an operator, or of the role backup.`,
+Requires the operator or backup role.`,
 		Example: `  concordat cluster backup monday.backup
   concordat cluster backup monday.backup --verify
   concordat cluster backup - --credentials backup-nightly.pem`,

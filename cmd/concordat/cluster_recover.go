@@ -16,25 +16,27 @@ import (
 func newClusterRecoverCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "recover --data-dir DIR",
-		Short: "Make one stopped node a cluster again after the quorum is lost",
-		Long: `Use this only if a majority of the nodes has lost its data for good. It can lose
-acknowledged transactions. Stop all nodes, find the newest log with --dry-run (highest
-generation, then term, then index), and run the command on that node only.
+		Short: "Recover from quorum loss, using one surviving node",
+		Long: `Use this for disaster recovery only, when a majority of the nodes have permanently lost
+their data. It can lose acknowledged transactions. Stop all nodes, find the newest log
+with --dry-run (highest generation, then term, then index), and run the command on that
+node only.
 
-The node becomes the only member of a new generation. It refuses the former members, and
-so does every participant that it has called. The old files move to a subdirectory
+The node becomes the only member of a new generation. It rejects the former members, as
+does every participant that it has contacted. The old files move to a subdirectory
 previous-TIME. Start the node as before, then start the others: an empty node joins, and
 one with old data needs 'concordat cluster replace'.
 
---config takes the node's file. If root runs the command, the new files get the owner of
-the directory. It refuses a node whose certificate (--credentials) the log has revoked.`,
+--config accepts the node's configuration file. When run as root, the command gives new
+files the same owner as the directory. It fails if the node's certificate (--credentials)
+is revoked in the log.`,
 		Example: `  concordat cluster recover --data-dir data/n1 --dry-run
   concordat cluster recover --data-dir data/n1`,
 	})
 	dir := cmd.Flags().String("data-dir", "", "data directory of the stopped node")
 	config.NodeSetting(cmd.Flags(), "data-dir")
 	dryRun := cmd.Flags().Bool("dry-run", false, "only show where the log ends and what may be lost")
-	generation := cmd.Flags().Uint32("generation", 0, "number of the new generation, if the alert history_lost names one (default: the next)")
+	generation := cmd.Flags().Uint32("generation", 0, "number of the new generation, if the history_lost alert names one (default: the next)")
 	a.tlsFlags(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if *dir == "" {

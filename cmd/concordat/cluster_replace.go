@@ -14,16 +14,16 @@ import (
 func newClusterReplaceCommand(a *app) *cobra.Command {
 	return a.nodeCommand(&cobra.Command{
 		Use:   "replace NODE ADDRESS --id ID --data-dir DIR --raft-listen host:port",
-		Short: "Run a new node in the place of a member",
+		Short: "Replace a member with a new node",
 		Long: `Run a new node, with the flags of 'concordat server', and remove the member NODE. ADDRESS
 is the gRPC address of any other member. To restart the new node, use 'concordat server',
 which also completes an interrupted replacement.
 
 If --id is NODE, the old process must be stopped. Use this when its data is lost, damaged
 or outdated. Existing data moves to a subdirectory previous-TIME of --data-dir. The
-certificates of NODE stay valid: if the old one may be in other hands, issue a new one
-and revoke the old serial number.
-With another --id, NODE is removed and revoked as soon as the new node votes, and exits.`,
+certificates of NODE stay valid: if the old one may be compromised, issue a new one and
+revoke the old serial number. With another --id, NODE is removed and revoked as soon as
+the new node becomes a voter, and exits.`,
 		Example: `  concordat cluster replace n3 127.0.0.1:7001 --id n3 --data-dir data/n3 \
       --listen 127.0.0.1:7003 --raft-listen 127.0.0.1:7103 --http-listen 127.0.0.1:7203`,
 		Args: cobra.ExactArgs(2),

@@ -18,22 +18,23 @@ import (
 func newClusterRestoreCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "restore FILE --id ID --data-dir DIR",
-		Short: "Create the first node of a cluster from a backup, if only the nodes are lost",
+		Short: "Restore the cluster from a backup, when the databases are intact",
 		Long: `Verify a backup and write it to an empty data directory, as a new generation of its
 cluster. Run this for one node only; the others start empty and join it. All decisions
 since the backup are lost, so prefer 'concordat cluster recover' if any node has its data.
-FILE may be - for standard input. --config takes the node's file. If root runs the command,
-the new files get the owner of the directory. It refuses a node whose id or certificate
-(--credentials) the backup has revoked.
+FILE may be - for standard input. --config accepts the node's configuration file. When run
+as root, the command gives new files the same owner as the directory. It fails if the
+node's id or certificate (--credentials) is revoked in the backup.
 
-The restored cluster calls no participant until that participant registers with it.
-Branches that the backup cannot decide stay prepared for an operator: see docs/operate/backup.md.`,
+The restored cluster does not contact a participant until that participant registers with
+it. Branches whose outcome is not in the backup stay prepared until an operator resolves
+them: see docs/operate/backup.md.`,
 		Example: `  concordat cluster restore monday.backup --id n1 --data-dir data/n1
   concordat cluster restore - --config node-n1.yaml --data-dir data/n1 < monday.backup`,
 		Args: cobra.ExactArgs(1),
 	})
 	id := cmd.Flags().String("id", "", "id of the node")
-	dir := cmd.Flags().String("data-dir", "", "the node's data directory; it must not hold the data of a cluster")
+	dir := cmd.Flags().String("data-dir", "", "the node's data directory; must not contain cluster data")
 	config.NodeSetting(cmd.Flags(), "id", "data-dir")
 	a.tlsFlags(cmd)
 	return a.printing(cmd, func(args []string) (*output, error) {

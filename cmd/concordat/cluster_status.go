@@ -15,10 +15,10 @@ import (
 func newClusterStatusCommand(a *app) *cobra.Command {
 	return a.query(&cobra.Command{
 		Use:   "status",
-		Short: "Show every node, the leader and the unfinished transactions",
-		Long: `Show the status that each node reports. One address is enough; the command discovers
-the others. If it cannot reach them, as through a forwarded port, it asks that node about
-them. LAG is the number of committed log entries that a node has not applied.
+		Short: "Show the members, the leader and unfinished transactions",
+		Long: `Show the status that each node reports. One address is enough; the command discovers the
+others. If it cannot reach them, for example through a forwarded port, it queries them via
+that node. LAG is the number of committed log entries that a node has not applied.
 
 PREPARING counts undecided transactions. DECIDED counts decided transactions that some
 participant has not applied yet. CONTACT is the time since a node last heard from the leader.

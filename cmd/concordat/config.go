@@ -14,14 +14,15 @@ func newConfigCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "config",
 		Short: "Check and print the configuration of a command",
-		Long: `A setting such as --data-dir comes from the first of: the flag, the environment variable
-CONCORDAT_DATA_DIR, the key data-dir in the YAML file of --config (or CONCORDAT_CONFIG),
-the default. The flags of 'server' and 'agent' are settings, except one-time actions.
-Of the other commands, only the flags that say how to reach the cluster are settings,
---id and --data-dir of the commands that restore or recover a node, and --otlp-endpoint of 'dev'.
+		Long: `A setting such as --data-dir is read from these sources, in order of precedence: the flag,
+the environment variable CONCORDAT_DATA_DIR, the key data-dir in the YAML file given by
+--config (or CONCORDAT_CONFIG), and the default. All flags of 'server' and 'agent' are
+settings, except one-time actions. For other commands, the settings are the connection
+flags, --id and --data-dir when restoring or recovering a node, and --otlp-endpoint for
+'dev'.
 
-Applications read CONCORDAT_CREDENTIALS too. To give only the commands other credentials,
-set CONCORDAT_OPERATOR_CREDENTIALS: clients of the cluster, such as 'tx list', prefer it.`,
+Applications read CONCORDAT_CREDENTIALS too. To use different credentials for client
+commands such as 'tx list', set CONCORDAT_OPERATOR_CREDENTIALS, which takes precedence.`,
 		Example: "  concordat config check server --config n1.yaml",
 	}, newConfigCheckCommand(a), newConfigPrintCommand(a))
 }
@@ -29,10 +30,11 @@ set CONCORDAT_OPERATOR_CREDENTIALS: clients of the cluster, such as 'tx list', p
 func newConfigCheckCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check [COMMAND [its flags]]",
-		Short: "Check the configuration of a command without running it",
+		Short: "Validate a command's configuration without running it",
 		Long: `Check the flags, environment variables and configuration file of COMMAND (default: server)
-as it does when it starts. The check opens no port, data directory or database, so it can
-run next to the process. The exit status is 2 if the configuration is invalid.`,
+as it would at startup. The check does not open ports, data directories or databases, so
+it is safe while the process is running. The exit status is 2 if the configuration is
+invalid.`,
 		Example: `  concordat config check server --config n1.yaml
   concordat config check agent postgres --config payments.yaml`,
 	}

@@ -20,7 +20,7 @@ import (
 func newDatabaseCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "database",
-		Short:   "Set up a PostgreSQL, MariaDB or MySQL database for Concordat, drain it, or undo the setup",
+		Short:   "Set up, drain or detach a PostgreSQL, MariaDB or MySQL database",
 		Example: "  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password",
 	}, newDatabaseSetupCommand(a), newDatabaseDrainCommand(a), newDatabaseRemoveCommand(a))
 }
@@ -69,11 +69,11 @@ A database has one participant, named by the first agent that connects. An agent
 another name is refused, unless you have added that name with --participant.
 
 In PostgreSQL, setup also lists the settings that your functions, views and policies use,
-and says which of them need --setting. It names the code that takes advisory locks, which
-a branch does not see. Repeat it after a migration that adds such code.
+and reports which of them need --setting. It also reports code that takes advisory locks,
+which a branch cannot detect. Rerun it after any migration that adds such code.
 
-Repeat the command to admit another application, or to upgrade the schema before you
-upgrade agents and libraries. It never downgrades a schema, and never changes a password.`,
+Rerun the command to add another application, or to upgrade the schema before you upgrade
+agents and libraries. It never downgrades a schema, and never changes a password.`,
 		Example: `  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password
   concordat database setup --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --app-user shop \
       --agent-password-file agent.password --print-sql`,
@@ -85,7 +85,7 @@ upgrade agents and libraries. It never downgrades a schema, and never changes a 
 	flags.StringArrayVar(&s.options.Participants, "participant", nil, "`name` of a participant to add to the database; repeatable (default: the name of the first agent that connects)")
 	flags.StringArrayVar(&s.settings, "setting", nil, "`NAME=SCOPE` of a PostgreSQL setting that functions or triggers change: transaction (as by SET LOCAL) or session (as by SET); repeatable")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
-	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "go on although a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
+	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "proceed even if a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
 	return asAdministrator(cmd, s.run)
 }
 
@@ -167,17 +167,17 @@ func (s *databaseSetup) choosePassword() (generated bool, err error) {
 func newDatabaseRemoveCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove --admin-dsn DSN",
-		Short: "Stop new branches in a database, wait for the open ones, and remove what setup created",
+		Short: "Drain a database and uninstall Concordat's objects",
 		Long: `Make the database refuse new branches, wait until its agent has settled the prepared ones,
 and drop Concordat's tables, routines and grants. The roles that setup creates by default
 are dropped too, unless another database uses them. Your own tables are not touched.
 
-Keep the agent running until this command ends. Then stop it, or take the database off the
-nodes' list, and run 'concordat participants remove NAME'.`,
+Keep the agent running until this command ends. Then stop it, or remove the database from
+--databases-file, and run 'concordat participants remove NAME'.`,
 		Example: "  concordat database remove --admin-dsn postgres:///bank",
 	}
 	wait := cmd.Flags().Duration("wait", 3*time.Minute, "how long to wait for the open branches")
-	force := cmd.Flags().Bool("force", false, "if the cluster is gone for good: roll the prepared branches back, even if other databases have committed their part")
+	force := cmd.Flags().Bool("force", false, "if the cluster is permanently lost: roll back prepared branches, even if other databases have committed their part")
 	return asAdministrator(cmd, func(ctx context.Context, admin schema.Admin) error {
 		if err := schema.Remove(ctx, admin, *wait, *force); err != nil {
 			return err

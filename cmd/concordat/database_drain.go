@@ -30,27 +30,29 @@ type databaseDrain struct {
 func newDatabaseDrainCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drain --admin-dsn DSN [-- COMMAND [ARGUMENT...]]",
-		Short: "Stop new branches in a database for some seconds, wait for the open ones, and run a command",
-		Long: `Make a moment in which a database has no branch, as planned maintenance needs it.
+		Short: "Briefly drain a database for maintenance, and run a command",
+		Long: `Open a short maintenance window in which a database has no branches.
 
-Branches that begin from now on get a conflict. Not every caller retries that: see
-docs/operate/maintenance.md. The earlier ones are named, and may finish. When all have
-committed or rolled back, COMMAND runs, if there is one. Then the database takes branches
-again. Local transactions go on throughout.
+New branches fail with a conflict, which not every caller retries: see
+docs/operate/maintenance.md. Open branches are listed and allowed to finish. Once all have
+committed or rolled back, COMMAND runs, if given, and the database then accepts branches
+again. Local transactions are not affected.
 
-If --timeout expires, or this program is interrupted or loses its terminal, it ends COMMAND
-with its child processes, reopens the database, and fails. It also fails if COMMAND does.
-It cannot end work on another machine, of another user, or in a new session, as behind ssh,
-sudo or setsid. COMMAND cannot read from the terminal.
+If --timeout expires, or this program is interrupted or loses its terminal, it terminates
+COMMAND and its child processes, reopens the database, and fails. It also fails if COMMAND
+does. It cannot terminate processes on another machine, under another user or in a new
+session, such as those started through ssh, sudo or setsid. COMMAND cannot read from the
+terminal.
 
-If COMMAND replaces or restarts this server, or ends our session there, add --keep-closed.
-Once COMMAND has started, this server then stays closed even if COMMAND fails or this program
-is killed: until it restarts, or you repeat 'concordat database setup' with its first flags.`,
+If COMMAND replaces or restarts this server, or terminates the drain's session, add
+--keep-closed. Once COMMAND has started, this server then stays closed even if COMMAND
+fails or this program is killed. It reopens when it restarts, or when you rerun
+'concordat database setup' with the original flags.`,
 		Example: `  concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop'
   concordat database drain --admin-dsn postgres://blue/bank --keep-closed -- ./switch-to-green`,
 	}
 	d := &databaseDrain{app: a}
-	cmd.Flags().DurationVar(&d.timeout, "timeout", 30*time.Second, "limit for the wait and the command together; at most 1h")
+	cmd.Flags().DurationVar(&d.timeout, "timeout", 30*time.Second, "total time limit for draining and the command; at most 1h")
 	cmd.Flags().BoolVar(&d.keepClosed, "keep-closed", false, "leave this server closed afterwards, until it restarts or is set up again")
 
 	cmd.Args = func(cmd *cobra.Command, args []string) error {

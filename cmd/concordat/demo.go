@@ -23,7 +23,8 @@ every booking is stored at all participants or at none. The demo takes about 10
 seconds, and stops all its processes when it exits.
 
 It also prints a link to the web console. If you open it, the demo continues until Ctrl-C,
-and the page has buttons that kill, pause or cut off a process while clients book.
+and the page has buttons that kill, pause or partition a process while clients make
+bookings.
 
 With --databases, seats are stored in PostgreSQL and payments in MariaDB, on temporary
 servers. Both databases must be installed.

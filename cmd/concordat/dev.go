@@ -16,26 +16,28 @@ func newDevCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dev [--postgres NAME=DSN]… [--mysql NAME=DSN]… [--kv NAME]… [-- COMMAND [ARGUMENT...]]",
 		Short: "Run a node, the console and agents in one process, for development",
-		Long: `Run one node, the web console and the named participants on 127.0.0.1 until Ctrl-C. When all
-are ready, print the variables that an application needs, as lines for a shell. TLS and
-access control are on; the application is client/dev, which may use all participants.
+		Long: `Run one node, the web console and the named participants on 127.0.0.1 until Ctrl-C. When
+all are ready, print the environment variables for your application as shell commands. TLS
+and access control are on; the application is client/dev, which may use all participants.
 With these variables, commands such as 'concordat tx list' need no flags. They run as
 operator/admin, through CONCORDAT_OPERATOR_CREDENTIALS, which the libraries do not read.
 
-It also prints a link to the console, which works until dev ends. Keep the output to
-yourself: it has the signing key, and the link makes any user of this machine an operator.
+It also prints a link to the console, which works until dev exits. Keep the output
+private: it contains the signing key, and the link gives operator access to any user of
+this machine.
 
-With COMMAND, such as your tests, dev prints neither. It runs COMMAND with the variables set,
-settles the transactions that are still prepared, stops, and exits with COMMAND's status.
-By default it then uses free ports and a separate data directory for each set of databases,
-so several can run at once on different databases. See docs/guides/testing.md.
+With COMMAND, such as your integration tests, dev prints neither. It runs COMMAND with the
+variables set, settles the transactions that are still prepared, stops, and exits with
+COMMAND's status. By default it then uses free ports and a separate data directory for
+each set of databases, so several instances can run in parallel on different databases.
+See docs/guides/testing.md.
 
 The data directory keeps the log, the certificates and the signing key, so a restart
 settles what was prepared, and applications keep their variables.
 
-You can change the participants between starts: dev accepts a database that
-was recreated, restored or renamed, and removes a participant that is no longer named,
-once no transaction waits for it. If the user of a DSN has the rights, dev runs
+You can change the participants between starts: dev accepts a database that was recreated,
+restored or renamed, and removes a participant that is no longer listed once no
+transaction is waiting for it. If the DSN's user has sufficient privileges, dev runs
 'concordat database setup' itself. It refuses a database that another cluster uses.
 
 Do not use dev in production: one node is not highly available. Every user of this machine
@@ -52,7 +54,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
 	kv := flags.StringArray("kv", nil, "run an embedded key-value store with this `NAME`; repeatable")
 	flags.StringVar(&d.Dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory; with a command, a subdirectory of it for these databases)")
-	flags.Uint16Var(&d.Port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. With 0, the default with a command: those of the last start, or else any free ones")
+	flags.Uint16Var(&d.Port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. 0 (the default with a command) reuses the previous ports, or picks free ones")
 	flags.BoolVar(&d.AllowSQL, "allow-sql", false, "let the agents execute the SQL statements of submitted transactions; interactive transactions do not need this")
 	flags.BoolVar(&d.TakeOver, "take-over", false, "take over databases whose cluster is gone, such as that of a deleted data directory; this rolls back its prepared branches")
 	otlpFlag(flags, &d.OTLP)

@@ -21,18 +21,18 @@ func newCheckRollbackCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check-rollback -- COMMAND [ARGUMENT...]",
 		Short: "Roll back every transaction while a command runs, and list the tables that change anyway",
-		Long: `Find the writes of your application that commit outside its transactions. It needs a running
-'concordat dev' and the variables that dev has printed.
+		Long: `Find application writes that commit outside their distributed transaction. Requires a
+running 'concordat dev' and the variables that dev has printed.
 
 COMMAND exercises the application, for example with curl. While it runs, every transaction
 that tries to commit is rolled back instead. The check then compares all tables of dev's
-databases with their state before. It does not undo the changes that it finds.
+databases with their previous contents. It does not undo the changes that it finds.
 
-The exit status is 0 only if a transaction was rolled back, every row could be read, and no
-table changed. COMMAND's own status does not count, because its requests are meant to fail.
-Its output goes to standard error. Commits resume when the check ends or is killed.
+The exit status is 0 only if a transaction was rolled back, every row could be read, and
+no table changed. COMMAND's exit status is ignored, because its requests are expected to
+fail. Its output goes to standard error. Commits resume when the check ends or is killed.
 
-docs/guides/testing.md says what the check cannot see.`,
+See docs/guides/testing.md for the limitations of this check.`,
 		Example: `  concordat dev check-rollback -- curl -s -d seat=12A http://127.0.0.1:8080/bookings
   concordat dev check-rollback --ignore django_session --ignore 'shop:qrtz_*' -o json -- ./place-orders.sh`,
 		Args: commandAfterDash,

@@ -19,18 +19,19 @@ import (
 func newDumpCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "dump DIR --databases-file FILE",
-		Short: "Dump several databases as of one moment",
-		Long: `Run pg_dump, mariadb-dump or mysqldump for each database in FILE, so that the dumps have
-all of a transaction or nothing. Commits wait only until the snapshots are open. DIR gets
-a file for each database and manifest.json, and exists only once the dump is complete.
+		Short: "Take a consistent dump of several databases",
+		Long: `Run pg_dump, mariadb-dump or mysqldump for each database in FILE, so that each transaction
+appears in all dumps or in none. Commits are paused only until the snapshots are open. DIR
+is created once the dump is complete, and contains one file per database and
+manifest.json.
 
-FILE has the form of the nodes' --databases-file. Its DSNs must lead to the primaries, with
-users that can read all data. For MariaDB and MySQL, the address must be that of exactly one
-server: a balancer could give the dump program a replica, and that would go unnoticed. The
+FILE has the same format as the nodes' --databases-file. Its DSNs must point to the
+primaries, with users that can read all data. For MariaDB and MySQL, the address must
+identify a single server: a load balancer could silently route the dump to a replica. The
 dump programs must be in $PATH.
 
-It needs the credentials of an operator, or of an identity with the grant --pause.
-docs/operate/consistent-backups.md says how to restore a dump.`,
+Requires the operator role or a --pause grant. To restore a dump, see
+docs/operate/consistent-backups.md.`,
 		Example: "  concordat dump monday --databases-file readers.yaml --credentials backup-job.pem",
 		Args:    cobra.ExactArgs(1),
 	})
@@ -70,7 +71,7 @@ docs/operate/consistent-backups.md says how to restore a dump.`,
 const maxPause = 5 * time.Second
 
 func pauseLimitFlag(cmd *cobra.Command) *time.Duration {
-	return cmd.Flags().Duration("limit", time.Second, "fail rather than hold commits back for longer; at most 5s, and beyond 1s transactions may reach their lock timeouts")
+	return cmd.Flags().Duration("limit", time.Second, "fail rather than pause commits for longer; at most 5s, and more than 1s may cause lock timeouts")
 }
 
 func checkPauseLimit(limit time.Duration) error {

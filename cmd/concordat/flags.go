@@ -45,7 +45,7 @@ func (a *app) query(cmd *cobra.Command, run func(ctx context.Context, c *client.
 
 // audited adds --reason to a command that the audit log records, and returns it.
 func (a *app) audited(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().StringVar(&a.reason, "reason", "", "why you do this, for the audit log")
+	cmd.Flags().StringVar(&a.reason, "reason", "", "reason to record in the audit log")
 	return cmd
 }
 
@@ -124,7 +124,7 @@ func (a *app) checkNodes() (err error) {
 
 func (a *app) tlsFlags(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of a credentials file, of a directory with tls.crt, tls.key and ca.crt, or of one with a CA (default: concordat in the user's configuration directory)")
-	cmd.Flags().BoolVar(&a.insecure, "insecure", false, "turn TLS and access control off; all processes of a cluster must agree on this")
+	cmd.Flags().BoolVar(&a.insecure, "insecure", false, "disable mTLS and access control; must match across the cluster")
 	config.Setting(cmd.Flags(), "credentials", "insecure")
 }
 

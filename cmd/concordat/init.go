@@ -15,7 +15,7 @@ import (
 func newInitCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "init --nodes ID=host,…",
-		Short: "Create the credentials and configuration of a cluster on several machines",
+		Short: "Generate certificates and configuration for a multi-host cluster",
 		Long: `Create a directory with a certificate authority (CA), credentials and a configuration file
 for each node, and the same for the operator admin. The nodes use the ports 7001 (gRPC),
 7101 (Raft) and 7201 (HTTP); edit their configuration files to change that.
@@ -23,11 +23,11 @@ for each node, and the same for the operator admin. The nodes use the ports 7001
 A host of the form POD.SERVICE.NAMESPACE.svc is a pod in Kubernetes. Its certificate also
 gets the Service's name, and both names in their shorter forms and with .cluster.local.
 
-The file signing-keys has the value of CONCORDAT_SIGNING_KEYS, a secret for all
+The signing-keys file contains the value of CONCORDAT_SIGNING_KEYS, a secret shared by all
 applications that call each other inside transactions. The nodes do not need it.
 
-Keep the directory private and back it up: it can issue any identity of the cluster.
-A cluster on one machine needs no init.`,
+Keep the directory private and back it up: anyone who has it can issue certificates for
+the cluster. A single-host cluster does not need init.`,
 		Example: "  concordat init --nodes n1=10.0.0.1,n2=10.0.0.2,n3=db3.example.com --dir production",
 	}
 	list := cmd.Flags().StringSlice("nodes", nil, "id and DNS name or IP address of every node, ID=host,…")

@@ -65,9 +65,10 @@ func (a *app) execute(ctx context.Context, args []string) int {
 func newRootCommand(a *app) *cobra.Command {
 	root := group(&cobra.Command{
 		Use:   "concordat",
-		Short: "A highly available transaction coordinator",
-		Long: `Concordat uses two-phase commit to commit a transaction in all of its databases and
-services (its participants) or in none. A cluster of three nodes keeps working when one fails.
+		Short: "A highly available coordinator for distributed transactions",
+		Long: `Concordat coordinates distributed transactions with two-phase commit (2PC/XA): a
+transaction commits in all participating databases and services, or in none. A three-node
+cluster tolerates the failure of one node.
 
 Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction aborted;
 4 the cluster is unavailable, or the outcome is unknown (the transaction id is printed).`,

@@ -64,7 +64,7 @@ keep the registered endpoints.`,
 		Args: cobra.ExactArgs(1),
 	})
 	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant: host:port, or NODE@host:port for the agent inside a node (may be repeated)")
-	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data although it was restored or wiped since it registered")
+	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data even though it was restored or wiped since it registered")
 	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if len(*endpoints) == 0 && !*accept {
@@ -87,20 +87,20 @@ keep the registered endpoints.`,
 func newParticipantsAcknowledgeCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "acknowledge NAME",
-		Short: "End the alert history_lost or quarantined of a participant",
-		Long: `If a participant knows of log entries that the nodes lack, it claims that the cluster
-has lost history. Its first claim starts a new generation and raises the alert
-history_lost. Once you know the cause, end that alert with this command.
+		Short: "Clear a participant's history_lost or quarantined alert",
+		Long: `If a participant knows of log entries that the nodes lack, it claims that the cluster has
+lost history. Its first claim starts a new generation and raises the history_lost alert.
+Once you know the cause, clear the alert with this command.
 
-A second claim before that quarantines the participant. If the nodes really were restored
-from older data again, use --lift-quarantine. It starts a new generation, so you must
-decide the transactions that are undecided at that moment. If they were not, the
+A second claim while the alert is active quarantines the participant. If the nodes really
+were restored from older data again, use --lift-quarantine. It starts a new generation, so
+you must decide the transactions that are undecided at that moment. If they were not, the
 participant is faulty or compromised: revoke and remove it instead.`,
 		Example: `  concordat participants acknowledge seats --reason 'nodes restored from snapshots'
   concordat participants acknowledge seats --lift-quarantine --reason 'restored again'`,
 		Args: cobra.ExactArgs(1),
 	})
-	lift := cmd.Flags().Bool("lift-quarantine", false, "believe the second claim: start a new generation and use the participant again")
+	lift := cmd.Flags().Bool("lift-quarantine", false, "accept the second claim: start a new generation and use the participant again")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		p, err := c.AcknowledgeClaim(ctx, &pb.AcknowledgeClaimRequest{Name: args[0], LiftQuarantine: *lift})
 		return show(p, line("Acknowledged. Participant %s is %s.", p.GetName(), p.GetState())), err

@@ -12,16 +12,17 @@ import (
 func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "accept-instance NAME",
-		Short: "Let a database continue after a loss, or choose between two of its servers",
-		Long: `A database that has restarted or failed over continues by itself, if it has lost nothing.
-You need this command after two alerts:
+		Short: "Accept a database's data loss, or resolve a split brain",
+		Long: `A database that has restarted or failed over resumes automatically if it has lost no
+commits. Use this command after either of these alerts:
 
 lost_commits: the server lacks commits, or the cluster cannot tell. The command lets the
 database continue without them. They stay in 'concordat participants lost-commits NAME'.
 
 ambiguous_primary: the agents reach several writable servers, or a logical copy. Choose
-one with --instance, as the alert names it. The cluster checks that server like any other.
-If it has lost commits, the command fails. See the list, and run it again to accept that.`,
+one with --instance, using its name from the alert. The cluster checks that server like
+any other. If it has lost commits, the command fails. Review the lost commits, then rerun
+it to accept the loss.`,
 		Example: `  concordat participants accept-instance payments --reason 'old primary is destroyed'`,
 		Args:    cobra.ExactArgs(1),
 	})

@@ -15,19 +15,20 @@ func newParticipantsLostCommitsCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "lost-commits NAME",
 		Short: "List the commits that a database has lost in a failover or restore",
-		Long: `List the transactions that have committed, but whose part in this database is gone,
-because a standby was promoted that lacked it or a backup was restored. COMMITTED IN
-names the participants that have their part. The list holds up to 100000 transactions.
+		Long: `List committed transactions whose changes are missing from this database, because a
+lagging standby was promoted or a backup was restored. COMMITTED IN shows the participants
+that still have their changes. The list holds up to 100000 transactions.
 
-The database takes no new branches until a server with all commits is back, or until you
-run 'concordat participants accept-instance NAME'. Then repair the data, and empty the
-list with --acknowledge. That prints the list a last time, and ends the alert.`,
+The database rejects new branches until a server with all commits is back, or until you
+run 'concordat participants accept-instance NAME'. Then repair the data, and run this
+command with --acknowledge, which prints the list one last time, empties it and clears the
+alert.`,
 		Example: `  concordat participants lost-commits payments
   concordat participants lost-commits payments -o json
   concordat participants lost-commits payments --acknowledge --reason 'refunded'`,
 		Args: cobra.ExactArgs(1),
 	})
-	acknowledge := cmd.Flags().Bool("acknowledge", false, "take the listed transactions off the list, because their data are repaired")
+	acknowledge := cmd.Flags().Bool("acknowledge", false, "clear the listed transactions once their data is repaired")
 
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		lost, err := c.ListLostCommits(ctx, args[0])

@@ -18,7 +18,7 @@ import (
 func newParticipantsPreparedCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "prepared [NAME…]",
-		Short: "List the participants' prepared branches, and which of them need an operator",
+		Short: "List prepared (in-doubt) transactions, and which need an operator",
 		Long: `List all prepared branches of the participants, and the transactions that other programs
 have prepared in their databases. A prepared transaction holds locks, counts towards the
 database's limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks.

@@ -20,7 +20,7 @@ import (
 func newRestorePointCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "restore-point",
-		Short: "Create a restore point for the physical backups of all databases, or return to one",
+		Short: "Create and use restore points for point-in-time recovery",
 		Example: `  concordat restore-point create points/0612.json
   concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1`,
 	}, newRestorePointCreateCommand(a), newRestorePointRestoreCommand(a))
@@ -29,22 +29,24 @@ func newRestorePointCommand(a *app) *cobra.Command {
 func newRestorePointCreateCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "create FILE",
-		Short: "Save a recovery target for each database, all of one moment",
-		Long: `Hold commits back briefly, and note a position in the log of each database. Databases
-that are recovered to these positions have all of a transaction or nothing. Run this
-every minute or so, beside your base backups and log archives: a point has no data.
+		Short: "Record consistent recovery targets for all databases",
+		Long: `Pause commits briefly and record a log position for each database. After point-in-time
+recovery to these positions, each transaction is present in all databases or in none. A
+restore point contains no data: create one every minute or so, in addition to your base
+backups and log archives.
 
-FILE also gets the cluster's participants, grants and tokens, but no transactions, so it
-is small. If FILE is -, the point goes to standard output and its summary to standard error.
+FILE also stores the cluster's participants, grants and tokens, but no transactions, so it
+is small. If FILE is -, the point goes to standard output and its summary to standard
+error.
 
-It needs the credentials of an operator, or of the role backup with the grant --pause.
-See docs/operate/consistent-backups.md.`,
+Requires the operator role, or the backup role with a --pause grant. See
+docs/operate/consistent-backups.md.`,
 		Example: `  concordat restore-point create points/0612.json --credentials backup-points.pem
   concordat restore-point create points/0612.json --exclude mailer`,
 		Args: cobra.ExactArgs(1),
 	})
 	req, limit := &pb.CreatePointRequest{}, pauseLimitFlag(cmd)
-	cmd.Flags().StringSliceVar(&req.Exclude, "exclude", nil, "participants to leave out, which will not return to the point; required for all that are no SQL database")
+	cmd.Flags().StringSliceVar(&req.Exclude, "exclude", nil, "participants to exclude from the restore point; required for all but SQL databases")
 
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if err := checkPauseLimit(*limit); err != nil {
@@ -91,23 +93,24 @@ type pointRestore struct {
 func newRestorePointRestoreCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "restore FILE --databases-file FILE --id ID --data-dir DIR",
-		Short: "Return the recovered databases and the cluster to a restore point",
+		Short: "Complete a point-in-time recovery of the databases and the cluster",
 		Long: `First stop the applications, all nodes and all agents, and recover each database to its
 target in FILE. This command then checks that every database has stopped exactly there.
 If so, it rolls back their prepared branches, and creates the first node of the cluster in
 an empty data directory. Start that node, and the others with empty data directories.
 
-Run it for one node only. --config takes the node's file, with its --databases-file. The
-agent's user suffices. FILE may be - for standard input. If the command is interrupted,
-repeat it for the same node. See docs/operate/consistent-backups.md.`,
+Run it for one node only. --config accepts the node's configuration file, including its
+--databases-file. The agent's database user has sufficient privileges. FILE may be - for
+standard input. If the command is interrupted, repeat it for the same node. See
+docs/operate/consistent-backups.md.`,
 		Example: `  concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1
   concordat restore-point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
 		Args: cobra.ExactArgs(1),
 	})
 	r := &pointRestore{app: a}
 	cmd.Flags().StringVar(&r.id, "id", "", "id of the node")
-	cmd.Flags().StringVar(&r.dir, "data-dir", "", "the node's data directory; it must not hold the data of a cluster")
-	cmd.Flags().StringVar(&r.databasesFile, "databases-file", "", "YAML `file` that lists the recovered databases, in the form of the nodes' file")
+	cmd.Flags().StringVar(&r.dir, "data-dir", "", "the node's data directory; must not contain cluster data")
+	cmd.Flags().StringVar(&r.databasesFile, "databases-file", "", "YAML `file` that lists the recovered databases, in the nodes' format")
 	config.NodeSetting(cmd.Flags(), "id", "data-dir", "databases-file")
 	a.tlsFlags(cmd)
 

@@ -29,14 +29,15 @@ func newServerCommand(a *app) *cobra.Command {
 	return a.nodeCommand(&cobra.Command{
 		Use:   "server --id ID --data-dir DIR --peers ID=host:port,…",
 		Short: "Run one coordinator node",
-		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers, and
-run 'concordat cluster bootstrap' once; until then they wait. --id selects this node's
-entry. Later, --peers only says where the nodes are now, and an empty node that is not a
-member joins them. A cluster of three nodes tolerates the loss of one. On Ctrl-C or
-SIGTERM the node transfers its leadership and shuts down gracefully.
+		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers, and run
+'concordat cluster bootstrap' once; until then they wait. --id selects this node's entry.
+After that, --peers only supplies the nodes' current addresses. To add a node, start it
+with an empty data directory and --peers that list itself and a running member; it joins
+as a learner, and votes once it has caught up. A cluster of three nodes tolerates the loss
+of one. On Ctrl-C or SIGTERM the node transfers its leadership and shuts down gracefully.
 
-All ports use TLS. If all nodes run on this machine, they create their credentials in the
-user's configuration directory. For several machines, see 'concordat init'.
+All ports use TLS. When all nodes run on this machine, they create their credentials in
+the user's configuration directory. For several machines, see 'concordat init'.
 
 ` + databasesFileHelp,
 		Example: `  concordat server --id n1 --data-dir data/n1 --listen 127.0.0.1:7001 --http-listen 127.0.0.1:7201 \

@@ -80,25 +80,25 @@ shows that it was first submitted afterwards.`,
 func newTxResolveCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "resolve ID…",
-		Short: "Finish a transaction that needs an operator",
+		Short: "Manually resolve an in-doubt or heuristic transaction",
 		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
 Their data may then disagree with it. It is safe to repeat the command.
 
 With --acknowledge, confirm that you have checked the data of a transaction whose branches
-were committed or rolled back by hand, lost or given up. That ends the alerts
-needs_operator and split. The cluster keeps the evidence until then.
+were committed or rolled back manually, lost or given up. This clears the needs_operator
+and split alerts. The cluster keeps the evidence until then.
 
 With --commit or --abort, replace a decision that the cluster has lost or forgotten, and
-settle the transaction's prepared branches at all participants. 'concordat participants
-prepared --needs-operator' lists them. Commit a transaction if its client was told COMMIT or
-the data of any participant show its effects. The decision is final. If a participant does
-not answer, repeat the command when it is back.
+settle the transaction's prepared branches at all participants.
+'concordat participants prepared --needs-operator' lists them. Commit a transaction if its
+client was told COMMIT or any participant's data shows its effects. The decision is final.
+If a participant does not answer, repeat the command when it is back.
 
 An interactive transaction may have prepared branches of several runs, of which at most one
 has committed. Name it with --run; the others are rolled back. The markers in the databases
 show which run has committed.
 
-Several IDs are resolved one after the other, until the first error.`,
+Multiple IDs are resolved in order, stopping at the first error.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
   concordat tx resolve booking-42 --acknowledge
   concordat tx resolve booking-43 booking-44 --commit --reason 'seats has them'`,

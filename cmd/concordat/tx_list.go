@@ -32,8 +32,8 @@ func newTxListCommand(a *app) *cobra.Command {
 To learn why a transaction rolled back, use --failed. It lists the recent interactive
 transactions that rolled back or were retried, for example after a deadlock. A run whose
 caller died appears as ABANDONED once its timeout has passed, if it had a prepared branch.
-The leader keeps all those in memory, so a failover empties that list. In JSON they appear
-only with --failed or --interactive; jsonl then prints one Interactive per line.
+The leader keeps this list in memory, so a failover clears it. In JSON they appear only
+with --failed or --interactive; jsonl then prints one Interactive per line.
 
 Any node can list its log, even without a leader, so that list may be out of date. A
 transaction must match all filters, and any one of the given states. The state
@@ -44,9 +44,10 @@ If more than --limit transactions match, a cursor is printed on stderr ("next" i
 Pass it to --after, with the same filters and order, to get the next page. --all fetches
 all pages; it may miss changes that happen in the meantime.
 
-WAITS FOR names the participants that have yet to vote or to acknowledge. Only the leader
-knows that: without one, it names no voter, and may name some that have acknowledged.
-A ! after the state marks a transaction that needs an operator: see 'concordat tx explain ID'.`,
+WAITS FOR names the participants that have yet to vote or to acknowledge. Without a
+leader, this column omits pending votes, and may include participants that have already
+acknowledged. A ! after the state marks a transaction that needs an operator: see
+'concordat tx explain ID'.`,
 		Example: `  concordat tx list --failed
   concordat tx list --state preparing,committing
   concordat tx list --unfinished --older-than 30s --order oldest

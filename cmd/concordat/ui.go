@@ -15,8 +15,8 @@ func newUICommand(a *app) *cobra.Command {
 		Use:   "ui",
 		Short: "Serve the web console on this machine",
 		Long: `Serve the web console on 127.0.0.1 until Ctrl-C, and print a link to it. The link signs
-one browser in and is valid for 60 seconds. The page has the role of your certificate, and
-uses any node that responds. See docs/operate/console.md.`,
+one browser in and is valid for 60 seconds. The console has the permissions of your
+certificate, and connects to any available node. See docs/operate/console.md.`,
 		Example: `  concordat ui
   concordat ui --port 7200 --credentials viewer-ann.pem`,
 	}
