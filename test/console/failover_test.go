@@ -42,7 +42,7 @@ func TestFailover(t *testing.T) {
 	ui.shows("Print a new link")
 
 	// The links to other nodes carry no secret. A session there leaves the first one intact, and ends with its token.
-	direct.shows(leader.ID + " does not respond. This page shows what it knew at")
+	direct.shows(leader.ID + " is not responding. Showing data as of")
 	if eval[bool](direct, `document.body.innerHTML.includes(localStorage.sessionKey)`) {
 		t.Fatal("the page contains the session key")
 	}
@@ -69,7 +69,7 @@ func TestFailover(t *testing.T) {
 
 	f.signIn(direct, "viewer/bob")
 	f.Kill(last.Process)
-	direct.shows("No leader responds", next.ID+" has not heard from a leader since")
+	direct.shows("No leader available", next.ID+" has not heard from a leader since")
 }
 
 // awaitChecks waits until the demo's checks have passed with more bookings than before.

@@ -42,9 +42,9 @@ func TestQuickstart(t *testing.T) {
 	p.inspect("quickstart-rollback")
 
 	// The rollback is not in the log, so the list of aborts leads to it.
-	p.visit("transactions?state=aborted", "No transaction matches", "never reach the log")
+	p.visit("transactions?state=aborted", "No transactions match", "never reach the log")
 	p.press("main p.note a")
-	p.shows("Interactive transactions", "The latest of each caller", "book a seat")
+	p.shows("Interactive transactions", "reported by each caller", "book a seat")
 
 	// The link works again, and in a second browser.
 	p.press("[name=sign-out]")

@@ -40,12 +40,12 @@ func TestViews(t *testing.T) {
 	for _, view := range [][]string{
 		{"overview", "No response from payments", "Leader", "Disk used", "In doubt1", "undelivered",
 			"booking-42Committingpayments, seats", "sold-outAbortedseatsCONDITION at seats"},
-		{"transactions", "Waits for payments", "CONDITION at seats"},
+		{"transactions", "Waiting for payments", "CONDITION at seats"},
 		{"participants", "Unreachable", "Healthy"},
-		{"members", "Failures tolerated now1", f.Nodes[0].Raft},
+		{"members", "Current fault tolerance1", f.Nodes[0].Raft},
 		{"audit", "Access.CreateToken"},
 		{"backups", "before the upgrade"},
-		{"transaction?id=booking-42", "Unknown, because payments does not respond", "Committing for", "began with branches at",
+		{"transaction?id=booking-42", "Unknown, because payments is not responding", "Committing for", "began with branches at",
 			"payments voted PREPARED", "decided: COMMIT in term", "seats has applied", "The acknowledgement of payments"},
 	} {
 		p.visit(view[0], view[1:]...)
@@ -53,7 +53,7 @@ func TestViews(t *testing.T) {
 		p.inspect(name)
 	}
 	p.press("[name=give-up]")
-	p.shows("may disagree with the decision")
+	p.shows("may be inconsistent with the decision")
 	p.inspect("dialog")
 	p.do(chromedp.KeyEvent("\x1b"))
 
@@ -74,7 +74,7 @@ func TestViews(t *testing.T) {
 	p.focus("main") // the list holds still while a row has the focus
 
 	// Paging and filters are in the URL, so they survive a reload.
-	p.until(`document.querySelector('td em').textContent === 'Waits for payments'`) // not for seats, which has acknowledged
+	p.until(`document.querySelector('td em').textContent === 'Waiting for payments'`) // not for seats, which has acknowledged
 	p.press(`.tabs [href$="=committed"]`)
 	p.press(`[href*="state=committed&after="]`)
 	p.shows("booking-00")
@@ -91,13 +91,13 @@ func TestViews(t *testing.T) {
 	p.call("Input.dispatchKeyEvent", object{"type": "keyDown", "key": "/", "text": "/"}, nil)
 	p.enter("sold-out")
 	p.shows("ABORTED everywhere")
-	p.press(`[aria-label^="Switch"]`)
+	p.press(`[aria-label^="Toggle"]`)
 	p.until(`getComputedStyle(document.body).colorScheme === 'dark'`)
 
 	// This node is a follower, whose log has no votes yet.
 	f.begin("undecided", put("seats", "b"), put("payments", "b"))
 	p.visit("transactions?state=preparing", "undecided")
-	p.until(`document.querySelector('td em')?.textContent === 'Waits for payments'`)
+	p.until(`document.querySelector('td em')?.textContent === 'Waiting for payments'`)
 
 	p.visit("overview")
 	eventually.True(t, "the charts show aborts", func() bool {
@@ -134,13 +134,13 @@ func TestLocks(t *testing.T) {
 	f.await("transfer", firstIsPrepared)
 	f.Kill(f.Participants["payments"].Process)
 	f.submit("waiter", put("seats", "a"))
-	p.visit("transaction?id=waiter", "A lock of holder")
+	p.visit("transaction?id=waiter", "A lock held by holder")
 	p.visit("transaction?id=holder", "Transaction waiter", "to payments, no vote yet")
 
 	pid := fmt.Sprint(session.PgConn().PID())
 	background.Go(func() { _, _ = session.Exec(t.Context(), update) }) // blocks until the test ends
 	p.visit("transaction?id=transfer", pid+" at ledger")
-	p.visit("participant?name=ledger", "Blocked sessions: 1", "cannot be vacuumed", "slots for prepared transactions", pid)
+	p.visit("participant?name=ledger", "Blocked sessions: 1", "cannot be vacuumed", "prepared transaction slots", pid)
 	p.inspect("participant")
 }
 
@@ -175,7 +175,7 @@ func TestOrphans(t *testing.T) {
 	abandon("b", time.Second) // its timeout ends the whole run
 	p.until(`!document.body.textContent.includes('Holds locks')`)
 	p.shows("Locks freed", "its caller did not submit it")
-	p.visit("participant?name=payments", "Locks freed", "Nothing is prepared")
+	p.visit("participant?name=payments", "Locks freed", "No prepared branches")
 	p.inspect("orphans")
 	p.visit("transaction?id=booking-7", "Their locks are free")
 }

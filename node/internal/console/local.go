@@ -80,7 +80,7 @@ func newLocal(cfg LocalConfig) *local {
 // ServeHTTP rejects foreign host names, which a browser sends after DNS rebinding. An SSH tunnel may change the port.
 func (l *local) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if host, _, _ := net.SplitHostPort(r.Host); host != "127.0.0.1" && host != "localhost" {
-		http.Error(w, "open the link that the command has printed", http.StatusMisdirectedRequest)
+		http.Error(w, "open the link printed in your terminal", http.StatusMisdirectedRequest)
 		return
 	}
 	l.handler.ServeHTTP(w, r)
@@ -97,9 +97,9 @@ func (l *local) signIn(_ *http.Request, code, key string) (string, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	advice := "This link is not valid. Each start of the command prints a new one: open the last one in your terminal."
+	advice := "This link is not valid. The command prints a new link each time it starts; open the latest one in your terminal."
 	if !l.cfg.LastingLink {
-		advice = "A valid link is in your terminal now. Open the last one there."
+		advice = "A valid link is in your terminal now. Open the most recent one."
 		if time.Now().After(l.codeExpires) {
 			l.newCode()
 		}
@@ -123,7 +123,7 @@ func (l *local) admit(r *http.Request, session, key string) (context.Context, *c
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if time.Now().After(l.sessions[sessionHash(session, key)]) {
-		return nil, nil, rpc.Errorf(rpc.ReasonUnauthenticated, "sign in with the link that the command has printed")
+		return nil, nil, rpc.Errorf(rpc.ReasonUnauthenticated, "sign in with the link printed in your terminal")
 	}
 	limit.Authenticate(r, "browser")
 	return r.Context(), l.cfg.Client, nil

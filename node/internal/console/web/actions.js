@@ -12,27 +12,27 @@ const previews = {
     effects: [
       `If ${id} is still undecided, the leader logs ABORT and every prepared branch rolls back.`,
       'If it has not begun, it can no longer begin.',
-      'If it is decided by then, nothing changes.',
+      'If it has already been decided, nothing changes.',
     ],
   }),
   'retry': ({ id, participant }) => ({
     label: 'Retry now',
-    effects: [`The leader sends the pending calls ${id ? `of ${id}` : `to ${participant}`} without waiting for their backoff.`, 'No decision changes.'],
+    effects: [`The leader sends the pending calls ${id ? `for ${id}` : `to ${participant}`} without waiting for their backoff.`, 'No decision changes.'],
   }),
   'give-up': ({ id, participant }) => ({
     label: `Give up ${participant}`,
-    effects: [`The leader stops sending the decision of ${id} to ${participant}.`, 'The transaction is retained until an operator acknowledges it.'],
-    risk: `The data of ${participant} may disagree with the decision. Do this only if it is permanently lost.`,
+    effects: [`The leader stops sending the decision for ${id} to ${participant}.`, 'The transaction is retained until an operator acknowledges it.'],
+    risk: `The data in ${participant} may be inconsistent with the decision. Do this only if the participant is permanently lost.`,
   }),
   'acknowledge': ({ id }) => ({
     label: 'Acknowledge',
     effects: [`${id} no longer raises an alert, and its record can expire.`, 'No data changes.'],
-    risk: 'Nothing will remind you of this transaction. Check and repair the data first.',
+    risk: 'You will get no further alerts about this transaction. Check and repair the data first.',
   }),
   'decide-commit': ({ id }) => ({
     label: 'Decide COMMIT',
     effects: [`The leader logs COMMIT for ${id}, and every prepared branch commits.`],
-    risk: 'If the lost decision was ABORT or a branch never prepared, the transaction is applied only in part.',
+    risk: 'If the lost decision was ABORT or a branch never prepared, the transaction is only partially applied.',
   }),
   'decide-abort': ({ id }) => ({
     label: 'Decide ABORT',
@@ -41,7 +41,7 @@ const previews = {
   }),
   'transfer': ({ node }) => ({
     label: 'Make leader',
-    effects: [`${node} catches up and becomes the leader in a new term.`, 'Running transactions pause briefly and continue there.'],
+    effects: [`${node} catches up and becomes the leader in a new term.`, 'Running transactions pause briefly and resume on the new leader.'],
   }),
   'backup': () => ({
     label: 'Download a backup',
@@ -58,7 +58,7 @@ export function actionButton(request) {
   const { label, risk } = previews[request.action](request);
   const disabled = !cluster.newest.operator;
   return h('button', {
-    class: risk && 'danger', name: request.action, disabled, title: disabled && 'Only an operator can do this', onclick: () => confirm(request),
+    class: risk && 'danger', name: request.action, disabled, title: disabled && 'Requires the operator role', onclick: () => confirm(request),
   }, `${label}…`);
 }
 
@@ -86,7 +86,7 @@ function confirm(request) {
     h('ul.effects', effects.map((effect) => h('li', effect))),
     risk && notice('warn', risk),
     h('label.field', 'Reason', h('input', { name: 'reason', required: true, maxlength: 512, autocomplete: 'off' }),
-      h('span.note', `The audit log records it with your identity, ${cluster.newest.caller}.`)),
+      h('span.note', `Recorded in the audit log under your identity, ${cluster.newest.caller}.`)),
     failure,
     h('div.row.end', h('button', { type: 'button', onclick: () => dialog.close() }, 'Cancel'), submit)));
   dialog.showModal();

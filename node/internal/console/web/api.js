@@ -11,7 +11,7 @@ const readTimeout = 7000; // ms; longer than the server's
 async function request(path, options) {
   const headers = { 'Content-Type': 'application/json', 'Concordat-Session-Key': localStorage.sessionKey ?? '' };
   const response = await fetch(path, { headers, ...options }).catch(() => {
-    throw new Error(`${about.node || 'The command that serves this page'} does not respond`);
+    throw new Error(`${about.node || 'The command that serves this page'} is not responding`);
   });
   const body = await (response.headers.get('Content-Type') === 'application/json' ? response.json() : response.blob());
   if (!response.ok) throw Object.assign(new Error(body.message ?? response.statusText), { status: response.status });

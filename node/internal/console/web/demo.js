@@ -19,7 +19,7 @@ export function demoPanel() {
   }, text);
 
   return h('section.demo', { 'aria-label': 'Demo' },
-    h('h2', 'Demo: cause a failure'),
+    h('h2', 'Demo: inject a failure'),
     button('Kill the leader', leader, 'killed', Boolean(leader)),
     h('ul', data.processes.map(({ name, fault, can_cut_off: canCutOff }) => h('li',
       h('span.process', { class: fault ? 'bad' : 'good' }, name, h('small', fault || (name === leader && 'leader'))),
@@ -34,11 +34,11 @@ function checkList({ ready, checks }) {
   const check = (rule, violation) => violation
     ? h('p.row', mark('bad'), `Violated: ${violation}`)
     : h('p.row', mark(fresh ? 'good' : 'quiet'), rule);
-  let status = 'The checks wait for unfinished transactions.';
+  let status = 'Waiting for unfinished transactions before checking.';
   if (!ready) status = 'The demo runs its own failover first.';
   if (fresh) status = `${format.count(checks.bookings, 'booking')} checked at ${format.time(checks.time)}`;
   return h('div.checks',
-    check('No booking is half done', checks?.atomicity),
-    check('Money and seats are constant', checks?.balances),
+    check('No partial bookings', checks?.atomicity),
+    check('Money and seat totals match', checks?.balances),
     h('p.note', status));
 }

@@ -36,7 +36,7 @@ function page() {
   const section = parents[view] ?? view;
   document.title = `${sections[section]} · Concordat`;
   return h('div.frame',
-    h('button.skip', { onclick: focusContent }, 'Skip to the content'),
+    h('button.skip', { onclick: focusContent }, 'Skip to content'),
     sidebar(section),
     topBar(nodes),
     h('main.stack', { tabindex: -1, 'aria-busy': !nodes.data, 'data-url': location.hash },
@@ -48,7 +48,7 @@ function sidebar(current) {
   const problems = {
     overview: [cluster.newest?.status.alerts.length, 'alerts'],
     transactions: [cluster.newest?.status.needs_operator, 'need an operator'],
-    members: [cluster.members.filter(({ statistics }) => !statistics).length, 'do not respond'],
+    members: [cluster.members.filter(({ statistics }) => !statistics).length, 'not responding'],
   };
   const counter = ([count, title] = []) => count > 0 && h('span.counter.warn', { title }, count);
   return h('aside.sidebar',
@@ -74,18 +74,18 @@ function topBar({ error, time }) {
       h('kbd', '/')),
     h('span.freshness', error ? badge('bad', `As of ${format.time(time)}`) : badge('good', `Live ${format.time(time)}`)),
     h('span.caller', caller, cluster.newest?.operator === false && ' (read-only)'),
-    h('button.plain', { 'aria-label': 'Switch between light and dark', onclick: switchTheme }, icon('theme')),
+    h('button.plain', { 'aria-label': 'Toggle dark mode', onclick: switchTheme }, icon('theme')),
     localStorage.sessionKey && h('button.plain', { name: 'sign-out', onclick: signOut }, 'Sign out'));
 }
 
 // Says what the page knows, and since when, if that is not the current state of the cluster.
 function staleNotice({ error, time }) {
   const links = about.node && otherConsoles();
-  if (error) return notice('bad', error.message, time ? `. This page shows what it knew at ${format.time(time)}.` : '.', links);
+  if (error) return notice('bad', error.message, time ? `. Showing data as of ${format.time(time)}.` : '.', links);
   const status = cluster.newest?.status;
   if (!status || status.leader) return undefined;
   const since = status.contact_seconds > 0 ? ` since ${format.time(time - status.contact_seconds * 1000)}` : '';
-  return notice('warn', `${status.node} has not heard from a leader${since}. It knows the log up to index ${status.applied_index}.`, links);
+  return notice('warn', `${status.node} has not heard from a leader${since}. It has applied the log up to index ${status.applied_index}.`, links);
 }
 
 function switchTheme() {

@@ -41,8 +41,8 @@ export function signInPage(error) {
     h('button.primary', 'Sign in'),
   ];
   const withLink = [
-    h('p', 'Open the link that the command has printed in your terminal. ',
-      about.lasting_link ? 'It works for as long as the command runs.' : 'A link works once, within 60 seconds.'),
+    h('p', 'Open the link printed in your terminal. ',
+      about.lasting_link ? 'It works for as long as the command runs.' : 'Each link works once and expires after 60 seconds.'),
     !about.lasting_link && h('button.primary', 'Print a new link'),
   ];
   // The cluster may also refuse the certificate of 'concordat ui', and then another link does not help.

@@ -23,9 +23,9 @@ const icons = {
 
 // Explains a label that a new user may not know, when the pointer rests on it.
 export const hints = {
-  Interactive: 'Transactions in which an application does the work itself, in a function. Includes those that rolled back.',
-  Term: "Raft's number for the current period of leadership. It rises with each election.",
-  Lag: 'The committed entries of the log that this node has not applied yet.',
+  Interactive: 'Transactions run by application code through a library, including those that rolled back.',
+  Term: "The current Raft term, which increases with each election.",
+  Lag: 'Committed log entries that this node has not applied yet.',
   Condition: "A condition in a submitted transaction was false, such as a counter's minimum.",
 };
 
@@ -102,7 +102,7 @@ export function figures(values) {
 // Draws the data of a query. After an error, it keeps the last data and says how old they are.
 export function loaded({ data, error, time }, draw) {
   return h('div.stack',
-    h('div', error && notice('warn', error.message, data && `. Showing the data of ${format.time(time)}.`)),
+    h('div', error && notice('warn', error.message, data && `. Showing data as of ${format.time(time)}.`)),
     data ? draw(data) : !error && h('p.empty', { 'aria-busy': true }, 'Loading…'));
 }
 

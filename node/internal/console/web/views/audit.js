@@ -17,9 +17,9 @@ const result = ['Result', 'medium wrap', (r) => {
 export function audit({ before }) {
   const action = ['Action', 'wrap', (r) => [h('strong', r.method), h('p.note.mono', r.request)]];
   return [
-    heading('Audit log', 'What operators have done, and why. The cluster records each action before it runs.'),
+    heading('Audit log', 'Operator actions and their reasons. The cluster records each action before it runs.'),
     loaded(query('audit', { before }, 3), ({ records, more }) => [
-      h('div.card', table([time, caller, action, reason, result], records, 'No operator has acted yet.')),
+      h('div.card', table([time, caller, action, reason, result], records, 'No operator actions yet.')),
       pager('audit', { before }, 'before', more && records.at(-1).number),
     ]),
   ];
@@ -29,11 +29,11 @@ export function backups() {
   const node = ['Taken from', 'medium', (r) => r.recorder];
   const step = (text, command) => h('li', h('p', text), commandLine(command));
   return [
-    heading('Backups', 'A backup contains the state of the cluster, but not the data of the participants.', actionButton({ action: 'backup' })),
+    heading('Backups', 'A backup contains cluster state, but no participant data.', actionButton({ action: 'backup' })),
     card('Latest backups', 'according to the audit log',
-      loaded(query('backups', {}, 60), (records) => table([time, caller, node, reason, result], records, 'The audit log records no backup.'))),
+      loaded(query('backups', {}, 60), (records) => table([time, caller, node, reason, result], records, 'No backups recorded.'))),
     card('On the command line', '', h('ul.items',
       step('Verify a downloaded file:', 'concordat cluster backup FILE --verify'),
-      step('Restore it, if no node has its data any more:', 'concordat cluster restore FILE --id n1 --data-dir DIR'))),
+      step('Restore it if every node has lost its data:', 'concordat cluster restore FILE --id n1 --data-dir DIR'))),
   ];
 }

@@ -34,10 +34,10 @@ function recent(parameters) {
 export function interactive(parameters) {
   const tab = (title, failed) => h('a', { href: href('interactive', { ...parameters, failed }), 'aria-current': failed === parameters.failed }, title);
   return [
-    heading('Interactive transactions', 'An application does their work itself, in a function. The latest of each caller, since this leader was elected'),
+    heading('Interactive transactions', 'Recent transactions reported by each caller since this leader was elected'),
     h('div.row.filters', h('nav.tabs', { 'aria-label': 'States' }, tab('All'), tab('Rolled back or retried', 'true'))),
     loaded(recent(parameters), ({ rows, more }) => [
-      h('div.card', table(columns, rows, 'No application has reported such a transaction to this leader.')),
+      h('div.card', table(columns, rows, 'No matching transactions have been reported to this leader.')),
       more && !parameters.limit && h('div.row', h('a.button', { href: href('interactive', { ...parameters, limit: 1000 }) }, 'Show older')),
     ]),
   ];
@@ -54,13 +54,13 @@ export function reportCard(t) {
   if (t.caller === '') return undefined;
   const databases = [
     databasesText(t),
-    t.state === 'ROLLED_BACK' && h('p.note', 'Only those with prepared work or a conflict. A service that declines a request rolls back by itself.'),
+    t.state === 'ROLLED_BACK' && h('p.note', 'Lists only databases with prepared work or a conflict. A service that declines a request rolls back locally.'),
   ];
   const values = {
     'Name': t.name, 'Databases': databases, 'Last failure': failureText(t),
     'Duration': format.duration(t.seconds), 'Retries': t.retries, 'Caller': t.caller,
   };
-  return card('What its caller reports', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
+  return card('Caller report', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
 }
 
 const callColumns = [
@@ -71,5 +71,5 @@ const callColumns = [
 
 // The card with the calls of a transaction that has rolled back, or nothing if it made none.
 export function callsCard({ calls, omitted_calls: omitted }) {
-  return calls && card('Calls of its last run', omitted && `${format.count(omitted, 'earlier call')} not shown`, table(callColumns, calls));
+  return calls && card('Calls in the last run', omitted && `${format.count(omitted, 'earlier call')} not shown`, table(callColumns, calls));
 }

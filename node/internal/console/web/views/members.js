@@ -18,7 +18,7 @@ export function members() {
     h('div.card.totals', figures({
       'Voters': voters.length,
       'Quorum': quorum,
-      'Failures tolerated now': Math.max(0, voters.filter(({ statistics }) => statistics).length - quorum),
+      'Current fault tolerance': Math.max(0, voters.filter(({ statistics }) => statistics).length - quorum),
       'Cluster version': status.cluster_version,
     })),
     card('Replication', '', table([

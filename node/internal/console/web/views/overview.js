@@ -21,7 +21,7 @@ export function overview() {
     h('div', orphans()),
     h('div.nodes', cluster.members.map(nodeCard)),
     h('div.halves', charts()),
-    card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
+    card('Longest waits', h('a', { href: href('transactions', slow) }, 'Show all'),
       loaded(query('transactions', slow, 3), ({ rows }) =>
         table([columns.id, columns.waiting, columns.duration], rows.slice(0, 5), 'No transaction has waited for more than a second.'))),
   ];
@@ -37,7 +37,7 @@ const latestColumns = [
 
 function latest() {
   return card('Latest transactions', h('a', { href: href('transactions') }, 'Show more'),
-    loaded(query('latest', {}, pointsAtRow() ? Infinity : 2), ({ rows }) => table(latestColumns, rows, 'There is no recent transaction.')));
+    loaded(query('latest', {}, pointsAtRow() ? Infinity : 2), ({ rows }) => table(latestColumns, rows, 'No recent transactions.')));
 }
 
 // Returns the tone and the text of the worst problem.
@@ -48,8 +48,8 @@ function health({ data, error }) {
     ...silent.filter((source) => source.startsWith('participant/')).map((source) => source.split('/')[1]),
   ];
   const tone = alerts.some(({ severity }) => severity === 'CRITICAL') ? 'bad' : 'warn';
-  if (query('nodes').error) return ['quiet', 'The state is unknown'];
-  if (!cluster.leader) return ['bad', 'No leader responds'];
+  if (query('nodes').error) return ['quiet', 'Cluster state unknown'];
+  if (!cluster.leader) return ['bad', 'No leader available'];
   if (missing.length) return [tone, `No response from ${missing.join(', ')}`];
   if (alerts.length) return [tone, `${format.count(alerts.length, 'alert')} firing`];
   if (!data || error) return ['quiet', 'Checking for alerts'];
@@ -58,7 +58,7 @@ function health({ data, error }) {
 
 function summary() {
   const { leader, members } = cluster;
-  const responding = `${members.filter(({ statistics }) => statistics).length} of ${members.length} nodes respond`;
+  const responding = `${members.filter(({ statistics }) => statistics).length} of ${members.length} nodes responding`;
   if (!leader) return responding;
   const { node, term } = leader.status;
   const election = cluster.elections.find((one) => one.term === term);
@@ -66,7 +66,7 @@ function summary() {
   return [h('strong', { title: pauseHelp }, `${node} took over at ${format.time(election.time)}${format.afterPause(election)}`), ` · ${responding}`];
 }
 
-const pauseHelp = 'The pause is the time from the last message of the previous leader until the new one took requests.';
+const pauseHelp = 'The pause is the time from the last message of the previous leader until the new leader accepted requests.';
 
 function nodeCard(member) {
   const { status, disk_free_ratio: free } = member.statistics ?? {};
@@ -130,21 +130,21 @@ function abortSeries() {
   ];
 }
 
-const silentText = (source) => `${source} does not respond, so its alerts are unknown.`;
+const silentText = (source) => `${source} is not responding, so its alerts are unknown.`;
 
 // Shows the worst alert in one line, so that a new alert does not move the charts.
 function alertSummary({ data, error }) {
   const { alerts = [], silent = [] } = data ?? {};
   const critical = alerts.find(({ severity }) => severity === 'CRITICAL');
   const texts = [...alerts.map(({ summary }) => summary), ...silent.map(silentText)];
-  let [tone, text] = ['good', 'No alert is firing.'];
-  if (!data || error) [tone, text] = ['quiet', 'The alerts are unknown.'];
+  let [tone, text] = ['good', 'No active alerts.'];
+  if (!data || error) [tone, text] = ['quiet', 'Alert status unknown.'];
   else if (texts.length) [tone, text] = critical ? ['bad', critical.summary] : ['warn', texts[0]];
   return h('summary', mark(tone), h('strong', 'Alerts'), h('span.text', text), texts.length > 1 && h('span.note', `${texts.length - 1} more`));
 }
 
 function alertList({ alerts, silent }) {
-  if (alerts.length + silent.length === 0) return empty('No alert is firing.');
+  if (alerts.length + silent.length === 0) return empty('No active alerts.');
   return h('ul.items',
     alerts.map((alert) => h('li.marked', mark(alert.severity === 'CRITICAL' ? 'bad' : 'warn'), h('div',
       h('h3.mono', alert.name),

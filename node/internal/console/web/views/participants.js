@@ -24,7 +24,7 @@ export function participants() {
       ['Unfinished', 'number', (p) => format.number(p.info.unfinished)],
       ['Prepared', 'number', (p) => format.number(p.description?.prepared)],
       ['Oldest', 'number', oldestPrepared],
-    ], list, 'No participant has registered yet.'))),
+    ], list, 'No participants registered.'))),
   ];
 }
 
@@ -33,7 +33,7 @@ function healthBadge(info) {
   if (info.state === 'quarantined') return badge('bad', 'Quarantined');
   if (info.pending_incarnation) return badge('bad', 'Data replaced');
   if (info.database?.lost_commits) return badge('bad', `${format.number(info.database.lost_commits)} lost`);
-  if (info.database?.cannot_tell) return badge('bad', 'May lack commits');
+  if (info.database?.cannot_tell) return badge('bad', 'Possible data loss');
   if (!info.reachable) return badge('bad', 'Unreachable');
   if (info.state === 'draining') return badge('warn', 'Draining');
   if (info.undelivered || info.endpoint_states.some(({ problem }) => problem)) return badge('warn', 'Degraded');
@@ -49,8 +49,8 @@ export function participant({ name }) {
   const state = query('participants', { name }, pollSeconds);
   const info = state.data?.[0]?.info;
   return [
-    heading([name, info && healthBadge(info)], info && `Participant of kind ${info.kind}`, actionButton({ action: 'retry', participant: name })),
-    loaded(state, ([found]) => found ? details(found) : empty('No participant has this name.')),
+    heading([name, info && healthBadge(info)], info && `Participant kind: ${info.kind}`, actionButton({ action: 'retry', participant: name })),
+    loaded(state, ([found]) => found ? details(found) : empty('Participant not found.')),
   ];
 }
 
@@ -70,7 +70,7 @@ function details({ info, description }) {
       ['Health', 'medium', (e) => e.problem ? badge('bad', 'Unusable') : badge('good', 'Healthy')],
       ['Problem', 'wide wrap dim', (e) => e.problem || format.dash],
       ['Duration', 'number', (e) => e.problem ? format.duration(e.problem_seconds) : format.dash],
-    ], info.endpoint_states, 'It has no endpoint.')),
+    ], info.endpoint_states, 'No endpoints.')),
     census(info, description),
     card('Unfinished transactions', h('a', { href: href('transactions', unfinished) }, 'Show all'),
       loaded(query('transactions', unfinished, pollSeconds), ({ rows }) =>
@@ -81,8 +81,8 @@ function details({ info, description }) {
 function losses({ name, database }) {
   if (!database?.lost_commits && !database?.cannot_tell) return null;
   const count = `${format.number(database.lost_commits)} committed transactions`;
-  const loss = database.cannot_tell ? `The cluster cannot tell what its database has lost; it knows of ${count}.` : `Its database has lost ${count}.`;
-  const blocked = database.admitted ? '' : ' It takes no new branches.';
+  const loss = database.cannot_tell ? `The full extent of the data loss is unknown. Known to be lost: ${count}.` : `This database has lost ${count}.`;
+  const blocked = database.admitted ? '' : ' It is not accepting new branches.';
   return notice('bad', `${loss}${blocked} See: concordat participants lost-commits ${name}`);
 }
 
@@ -94,26 +94,26 @@ export function orphans(name) {
   hadOrphans ||= rows.length > 0;
   const story = ({ seconds, timeout_seconds: timeout, rolled_back: time }) => time
     ? `Rolled back at ${format.time(time)}, after ${format.duration(seconds)}: its caller did not submit it.`
-    : `No decision for ${format.duration(seconds)}. Unless its caller submits it, it is rolled back after ${format.duration(timeout)}.`;
-  return hadOrphans && card('Orphaned branches', 'of applications', table([
+    : `No decision for ${format.duration(seconds)}. Unless its caller submits it, it will be rolled back after ${format.duration(timeout)}.`;
+  return hadOrphans && card('Orphaned branches', 'prepared by applications', table([
     columns.id,
     ['Participant', 'medium', (o) => participantLink(o.participant)],
     ['State', 'medium', (o) => o.rolled_back ? badge('good', 'Locks freed') : badge('warn', 'Holds locks')],
     ['What happened', 'wide wrap dim', story],
-  ], rows.slice(0, 6), 'None now.'));
+  ], rows.slice(0, 6), 'No orphaned branches.'));
 }
 
 function census(info, description) {
-  if (!cluster.newest.operator) return card('Locks and vacuum', '', empty('Only an operator sees single branches and the sessions that they block.'));
-  if (!info.reachable) return card('Locks and vacuum', '', empty('Unknown while it is unreachable. Its prepared branches keep their locks.'));
+  if (!cluster.newest.operator) return card('Locks and vacuum', '', empty('Only operators can view individual branches and the sessions they block.'));
+  if (!info.reachable) return card('Locks and vacuum', '', empty('Unknown while the participant is unreachable. Its prepared branches keep their locks.'));
   return loaded(query('census', { name: info.name }, pollSeconds), (found) => [
     found.error ? notice('warn', found.error) : card('Locks and vacuum', '', risks(found, description)),
-    (found.database || found.prepared_count > 0) && card(found.database ? 'Prepared in the database' : 'Prepared branches', `${format.number(found.prepared_count)} in all`, table([
+    (found.database || found.prepared_count > 0) && card(found.database ? 'Prepared in the database' : 'Prepared branches', `${format.number(found.prepared_count)} total`, table([
       ['Transaction', '', (b) => b.id ? transactionLink(b.id) : h('span.mono', b.name)],
       ['Owner', 'medium', (b) => b.needs_operator ? 'Needs an operator' : format.words(b.owner)],
       ['Blocks', 'dim', (b) => b.blocks.join(', ') || format.dash],
       ['Age', 'number', (b) => format.duration(b.age_seconds)],
-    ], found.prepared, 'Nothing is prepared.')),
+    ], found.prepared, 'No prepared branches.')),
   ]);
 }
 
@@ -126,5 +126,5 @@ function risks({ prepared, prepared_count: used, capacity, blocked, database, ho
       ? `The oldest branch has held its locks for ${format.duration(oldest)}. Blocked sessions: ${blocked}.`
       : 'No branch holds locks.'),
     database && risk(old && horizon, 'Vacuum', horizon ? `${format.words(horizon)}.` : 'The database reports no delayed cleanup.'),
-    capacity > 0 && risk(used > 0.8 * capacity, 'Capacity', `${used} of ${capacity} slots for prepared transactions are in use.`));
+    capacity > 0 && risk(used > 0.8 * capacity, 'Capacity', `${used} of ${capacity} prepared transaction slots are in use.`));
 }

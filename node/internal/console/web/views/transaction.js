@@ -19,12 +19,12 @@ export function transaction({ id = '' }) {
         explanation.interactive && reportCard(explanation.interactive),
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
         card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
-        !rolledBack && card('What it blocks', '', blocks(explanation)),
+        !rolledBack && card('Blocking', '', blocks(explanation)),
         results(branches)),
       h('div.stack',
         explanation.interactive && callsCard(explanation.interactive),
-        !rolledBack && card('What it waits for', '', waitsFor(explanation)),
-        card('What you can do', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Only an operator can act', advice(explanation))))),
+        !rolledBack && card('Waiting for', '', waitsFor(explanation)),
+        card('Suggested actions', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Requires the operator role', advice(explanation))))),
   ];
 }
 
@@ -60,7 +60,7 @@ function diagram({ waiting }, branches, decision) {
 }
 
 function timeline({ timeline: moments, waiting }) {
-  if (moments.length === 0) return empty('Nothing is recorded.');
+  if (moments.length === 0) return empty('No events recorded.');
   const entry = (step, label, text, time) =>
     h('li', { class: step }, h('strong', label), h('p', text), h('span.note', time && format.exactTime(time)));
   return h('ol.timeline',
@@ -79,27 +79,27 @@ function waitsFor({ state, waiting, blocked_by: holder, prepared_at: preparedAt 
   if (preparedAt) return empty(`${state === 'UNKNOWN' ? "The application's Submit" : "An operator's decision"}, for its branches at ${preparedAt.join(', ')}.`);
   if (waiting.length === 0) return empty('Nothing.');
   return h('ul.items',
-    holder && h('li.marked', mark('warn'), h('h3', 'A lock of ', transactionLink(holder))),
+    holder && h('li.marked', mark('warn'), h('h3', 'A lock held by ', transactionLink(holder))),
     waiting.map((branch) => h('li.marked', mark(branch.reachable === false ? 'bad' : 'warn'), h('div',
       h('h3', `The ${branch.for} of `, participantLink(branch.participant)),
       h('p.note', branch.reachable === false && 'The leader cannot reach it. ',
-        branch.next_try_seconds ? `Next call in ${format.duration(branch.next_try_seconds)}.` : 'Waiting for it.'),
+        branch.next_try_seconds ? `Next attempt in ${format.duration(branch.next_try_seconds)}.` : 'Waiting for a response.'),
       branch.last_error && h('code', { tabindex: 0 }, branch.last_error)))));
 }
 
 function blocks({ blocks: blocked = [], waiting }) {
   const unknown = waiting.filter(({ reachable }) => reachable === false).map(({ participant }) => participant);
   if (blocked.length + unknown.length === 0) {
-    return empty(cluster.newest.operator ? 'Nothing is known to wait for its locks.' : 'No transaction. Only an operator sees blocked sessions.');
+    return empty(cluster.newest.operator ? 'No known lock waiters.' : 'No blocked transactions. Only operators can view blocked sessions.');
   }
   return h('ul.items',
     blocked.map(({ transaction: id, participant, session }) =>
       h('li', id ? h('p', 'Transaction ', transactionLink(id)) : h('p', h('span.mono', session), ' at ', participantLink(participant)))),
-    unknown.map((name) => h('li.marked', mark('warn'), h('p', `Unknown, because ${name} does not respond. It may still hold locks.`))));
+    unknown.map((name) => h('li.marked', mark('warn'), h('p', `Unknown, because ${name} is not responding. It may still hold locks.`))));
 }
 
 function advice({ id, advice: list }) {
-  if (list.length === 0) return empty('Nothing needs to be done.');
+  if (list.length === 0) return empty('No action needed.');
   return h('ul.items', list.map(({ text, command, action, participant }) => {
     const request = { action, id, participant };
     return h('li', h('p', text), action ? h('div.row', actionButton(request), safetyBadge(request)) : command && commandLine(command));

@@ -10,9 +10,9 @@ import { latestFailures } from './interactive.js';
 export const columns = {
   id: ['Transaction', '', (t) => transactionLink(t.id)],
   state: ['State', 'medium', (t) => t.needs_operator ? badge('bad', 'Needs operator') : stateBadge(t.state)],
-  waiting: ['Waits for', '', (t) => t.waiting?.join(', ') ?? format.dash],
-  detail: ['Branches', 'dim', (t) => t.waiting ? h('em', `Waits for ${t.waiting.join(', ')}`) : t.reason ?? t.participants?.join(', ')],
-  begun: ['Began', 'time dim optional', (t) => format.exactTime(t.begun)],
+  waiting: ['Waiting for', '', (t) => t.waiting?.join(', ') ?? format.dash],
+  detail: ['Branches', 'dim', (t) => t.waiting ? h('em', `Waiting for ${t.waiting.join(', ')}`) : t.reason ?? t.participants?.join(', ')],
+  begun: ['Started', 'time dim optional', (t) => format.exactTime(t.begun)],
   // From the Submit until every participant has confirmed the decision. That is not the duration that a caller sees.
   duration: ['Open for', 'narrow dim', (t) => format.duration(t.finished ? (new Date(t.finished) - new Date(t.begun)) / 1000 : age(t.begun))],
 };
@@ -41,10 +41,10 @@ export function transactions(parameters) {
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
     h('div', Object.keys(parameters).length === 0 && latestFailures()),
     filters(parameters),
-    h('p.note', 'Interactive transactions that roll back before their commit never reach the log, so they count as neither aborted nor finished here, and are listed under ',
+    h('p.note', 'Interactive transactions that roll back before their commit never reach the log and are not counted here. They are listed under ',
       h('a', { href: href('interactive', { failed: true }) }, 'Interactive'), '.'),
     loaded(list, ({ rows, next }) => [
-      h('div.card', table([id, state, detail, begun, duration], rows, 'No transaction matches these filters.')),
+      h('div.card', table([id, state, detail, begun, duration], rows, 'No transactions match these filters.')),
       pager('transactions', parameters, 'after', next),
     ]),
   ];
