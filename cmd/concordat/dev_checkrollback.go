@@ -150,7 +150,7 @@ A transaction included %s, but these writes were not part of it. The usual cause
 
 	adviceForChanges = `
 The changes are still in the database. Reset the data before you check again, because a write of the
-same values cannot be seen. For remedies, see docs/guides/testing.md#when-a-table-changes.
+same values cannot be seen. For remedies, see docs/guides/testing.md#diagnosing-escaped-writes.
 If a table is meant to change without a commit, as sessions and error logs are, exclude it with --ignore TABLE.`
 )
 

@@ -11,7 +11,7 @@ import (
 // Incoming says what a route does with its callers' transactions. With the zero value, it refuses them with status 403.
 //
 // Only the database rolls back, and the caller decides whether it does. So before a route takes part, check it for
-// caches, files, messages and writes that must stay: see the guide "Existing code inside a transaction".
+// caches, files, messages and writes that must stay: see the guide "Adapting existing code".
 type Incoming int
 
 const (

@@ -81,9 +81,9 @@ func TestLinks(t *testing.T) {
 	}
 	const docs = "docs" // so that this file does not name the missing pages
 	for _, bad := range []source{
-		{path: "README.md", text: "[a](#what-it-costs) [b](#gone)"},
+		{path: "README.md", text: "[a](#performance) [b](#gone)"},
 		{path: "test/README.md", text: "[a](arch) [b](gone) `[c](code)` [d](https://example.com/gone.md)"},
-		{path: "test/README.md", text: "[a](../README.md#what-it-costs) [b](../README.md#gone)"},
+		{path: "test/README.md", text: "[a](../README.md#performance) [b](../README.md#gone)"},
 		{path: "README.md", text: `[a](gone "title")`},
 		{path: "README.md", text: "[a][b]\n\n[b]: gone"},
 		{path: "README.md", text: `<img src="gone.png">`},

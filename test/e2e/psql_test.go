@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// transfer is the setting of the section "With psql and curl" in docs/design/libraries/README.md.
+// transfer is the setting of the section "Example with psql and curl" in docs/design/libraries/README.md.
 type transfer struct {
 	t          *testing.T
 	postgres   *dbserver.Postgres

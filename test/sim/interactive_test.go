@@ -35,7 +35,7 @@ func (p profile) interactive() profile {
 	return p
 }
 
-// run is one run of an interactive transaction, whose caller follows "The end of a run" in docs/design/libraries/caller.md.
+// run is one run of an interactive transaction, whose caller follows "Ending a run" in docs/design/libraries/caller.md.
 type run struct {
 	*caller
 	random  *rand.Rand

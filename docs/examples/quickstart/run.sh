@@ -23,7 +23,7 @@ main() {
 	echo
 	echo "Bob books the same seat."
 	book bob 3
-	echo "He was charged, but the seat was taken. So his payment rolled back, without any code for a refund."
+	echo "He was charged, but the seat was taken, so his payment rolled back without any refund code."
 
 	echo
 	sql payments "TABLE accounts ORDER BY name"

@@ -31,7 +31,7 @@ func (t *transaction) release(ctx context.Context, st *cluster.Status, r *reques
 	return t.cluster.Release(ctx, st, t.ID, &body)
 }
 
-// commit submits a prepared run. It follows the table "The end of a run" of docs/design/libraries/caller.md.
+// commit submits a prepared run. It follows the table "Ending a run" of docs/design/libraries/caller.md.
 func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request.Request) (_ cluster.Result, retry bool, _ error) {
 	sum := r.Effects.Summary()
 	if sum.OnePhase.MayHaveCommitted() {

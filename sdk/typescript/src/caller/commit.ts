@@ -1,4 +1,4 @@
-// Ending a run with the cluster. This follows the table "The end of a run" of docs/design/libraries/caller.md.
+// Ending a run with the cluster. This follows the table "Ending a run" of docs/design/libraries/caller.md.
 
 import type { OnePhase } from "../branch/branch.js";
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
