@@ -42,7 +42,8 @@ func TestBadUsage(t *testing.T) {
 }
 
 func TestKVAgent(t *testing.T) {
-	dir, endpoint := t.TempDir(), cluster.Network(t)+"1:7301"
+	dir, network := t.TempDir(), cluster.Network(t)
+	endpoint, node := network+"1:7301", network+"1:7001"
 	expect(t, "--serve off --patience 200ms --endpoint "+endpoint, 4, "no response to Describe")
 
 	// With a command, the suite starts, kills and restarts the participant.
@@ -51,13 +52,15 @@ func TestKVAgent(t *testing.T) {
 	expect(t, checks+" -- "+program+args, 0, `(?s)PASS +P5 +crash/vote is durable.*subject \(kv\) at \S+: 2 passed, 0 failed`)
 
 	// Without one, it skips the checks that need a restart.
-	agent := localcluster.NewProcess("subject", program, dir, strings.Fields(args), nil)
+	agent := localcluster.NewProcess("subject", program, dir, strings.Fields(args+" --nodes "+node), nil)
 	if err := errors.Join(os.WriteFile(dir+"/odd.json", []byte(`{"odd": "{key}"}`), 0o600), agent.Start()); err != nil {
 		t.Fatal(err)
 	}
 	defer agent.Kill()
+	expect(t, checks+" --serve "+node, 0, "SKIP +P5 +crash/vote is durable")
+
+	// The agent has fetched the access policy, and now works without a cluster.
 	checks += " --serve off"
-	expect(t, checks, 0, "SKIP +P5 +crash/vote is durable")
 	expect(t, checks+" -o json", 0, `^\{.*"passed":1,`)
 	expect(t, checks+" --payload "+dir+"/odd.json", 1, "FAIL +P6 +attempt/older is refused")
 }
