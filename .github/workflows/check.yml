@@ -10,6 +10,7 @@ permissions:
 
 jobs:
   # A pull request within one library runs only that library's parts. A push to main runs all.
+  # The TypeScript library is tested on the oldest Node that it supports, and on an LTS release.
   parts:
     runs-on: ubuntu-latest
     timeout-minutes: 5
@@ -25,16 +26,17 @@ jobs:
         env:
           BASE: ${{ github.event.pull_request.base.sha }}
         run: |
-          list=$(make gate-parts | jq --raw-input --null-input --compact-output '[inputs]')
+          list=$(make gate-parts | jq --raw-input --null-input --compact-output \
+            '[inputs | if . == "test-typescript" then {part: ., node: (20, 24)} else {part: .} end]')
           echo "list=$list" >>"$GITHUB_OUTPUT"
 
   part:
-    name: ${{ matrix.part }}
+    name: ${{ matrix.part }} ${{ matrix.node }}
     needs: parts
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(needs.parts.outputs.list) }}
+        include: ${{ fromJSON(needs.parts.outputs.list) }}
     runs-on: ubuntu-latest
     timeout-minutes: 30
     container:
@@ -50,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5 # Debian's is too old
         with:
-          node-version: 20
+          node-version: ${{ matrix.node || 20 }}
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -1,0 +1,50 @@
+# Minor and patch updates come as one pull request for each ecosystem.
+version: 2
+updates:
+  # The modules in sdk/go are left out: they require the oldest versions that work, so that they force no upgrade on users.
+  - package-ecosystem: gomod
+    directories: [/, /test/*, /docs/examples/*]
+    schedule: { interval: monthly }
+    groups:
+      gomod: { update-types: [minor, patch] }
+
+  - package-ecosystem: maven
+    directories: [/sdk/java, /test/sdk/apps/java]
+    schedule: { interval: monthly }
+    groups:
+      maven: { update-types: [minor, patch] }
+    ignore:
+      - dependency-name: com.google.errorprone:error_prone_core # later versions do not run on Java 17
+
+  - package-ecosystem: npm
+    directories: [/sdk/typescript, /docs/site]
+    schedule: { interval: monthly }
+    groups:
+      npm: { update-types: [minor, patch] }
+    ignore:
+      - dependency-name: "@types/node" # follows the oldest supported Node
+        update-types: ["version-update:semver-major"]
+
+  - package-ecosystem: uv
+    directories: [/sdk/python]
+    schedule: { interval: monthly }
+    groups:
+      uv: { update-types: [minor, patch] }
+
+  - package-ecosystem: pip
+    directories: [/docs/site]
+    schedule: { interval: monthly }
+    groups:
+      pip: { update-types: [minor, patch] }
+
+  - package-ecosystem: docker
+    directories: [/deploy/docker]
+    schedule: { interval: monthly }
+    groups:
+      docker: { update-types: [minor, patch] }
+
+  - package-ecosystem: github-actions
+    directories: [/]
+    schedule: { interval: monthly }
+    groups:
+      github-actions: { update-types: [minor, patch] }
