@@ -1,4 +1,4 @@
-# Run `make release`: .ci/release sets VERSION, and first fills bin/build with the libraries' packages and the documents.
+# Run `make release`: .ci/release sets VERSION, and first fills bin/build with the changelog and the licenses.
 version: 2
 project_name: concordat
 dist: bin/build/program
@@ -57,6 +57,4 @@ nfpms:
       postremove: deploy/debian/postrm
 
 checksum:
-  name_template: checksums.txt
-  extra_files:
-    - glob: bin/build/libraries/*
+  disable: true # .ci/release writes one list for all files

@@ -20,6 +20,7 @@ RUN mkdir /out/doc && cp LICENSE /out/doc && bash .ci/licenses >/out/doc/THIRD_P
 # For databases whose certificates come from a public CA.
 RUN cp /etc/ssl/certs/ca-certificates.crt /out/ca-certificates.crt
 
+# .ci/release builds this stage alone, and fills /out from the archives of the release.
 FROM scratch
 COPY --from=build /out/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /out/doc /usr/share/doc/concordat

@@ -1,6 +1,6 @@
 # See docs/operate/kubernetes.md.
 
-# The image that you have built from deploy/docker/Dockerfile. Required.
+# The default is ghcr.io/concordat-tx/concordat, with the chart's version as its tag.
 image: ""
 imagePullPolicy: "" # the default of Kubernetes
 imagePullSecrets: []

@@ -1,18 +1,34 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <project xmlns="http://maven.apache.org/POM/4.0.0" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance"
-         xsi:schemaLocation="http://maven.apache.org/POM/4.0.0 https://maven.apache.org/xsd/maven-4.0.0.xsd">
+         xsi:schemaLocation="http://maven.apache.org/POM/4.0.0 https://maven.apache.org/xsd/maven-4.0.0.xsd"
+         child.project.url.inherit.append.path="false">
   <modelVersion>4.0.0</modelVersion>
 
   <groupId>io.github.concordat-tx</groupId>
   <artifactId>concordat-parent</artifactId>
   <version>0.1.0</version>
   <packaging>pom</packaging>
+  <name>Concordat</name>
   <description>Transactions across services and databases with Concordat</description>
+  <url>https://github.com/concordat-tx/concordat</url>
   <licenses>
     <license>
       <name>Apache-2.0</name>
+      <url>https://www.apache.org/licenses/LICENSE-2.0.txt</url>
     </license>
   </licenses>
+  <developers>
+    <developer>
+      <name>The Concordat authors</name>
+      <url>https://github.com/concordat-tx</url>
+    </developer>
+  </developers>
+  <scm child.scm.connection.inherit.append.path="false" child.scm.developerConnection.inherit.append.path="false"
+       child.scm.url.inherit.append.path="false">
+    <connection>scm:git:https://github.com/concordat-tx/concordat.git</connection>
+    <developerConnection>scm:git:ssh://git@github.com/concordat-tx/concordat.git</developerConnection>
+    <url>https://github.com/concordat-tx/concordat</url>
+  </scm>
 
   <modules>
     <module>concordat-core</module>
@@ -83,6 +99,10 @@
           <version>3.12.0</version>
           <configuration>
             <excludePackageNames>*.internal:*.internal.*</excludePackageNames>
+            <sourceFileExcludes>
+              <!-- Its annotation names an internal record, which crashes the javadoc of Java 17. -->
+              <sourceFileExclude>**/ConcordatAutoConfiguration.java</sourceFileExclude>
+            </sourceFileExcludes>
             <doclint>all,-missing</doclint>
           </configuration>
         </plugin>
@@ -109,6 +129,36 @@
   </build>
 
   <profiles>
+    <!-- The sources and Javadoc that Maven Central requires. .ci/release adds the signatures and checksums. -->
+    <profile>
+      <id>release</id>
+      <build>
+        <plugins>
+          <plugin>
+            <artifactId>maven-source-plugin</artifactId>
+            <version>3.4.0</version>
+            <executions>
+              <execution>
+                <goals>
+                  <goal>jar-no-fork</goal>
+                </goals>
+              </execution>
+            </executions>
+          </plugin>
+          <plugin>
+            <artifactId>maven-javadoc-plugin</artifactId>
+            <executions>
+              <execution>
+                <goals>
+                  <goal>jar</goal>
+                </goals>
+              </execution>
+            </executions>
+          </plugin>
+        </plugins>
+      </build>
+    </profile>
+
     <!-- The formatter's check, Error Prone, and the compiler's warnings as errors. -->
     <profile>
       <id>lint</id>

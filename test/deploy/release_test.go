@@ -36,17 +36,18 @@ func TestReleaseFiles(t *testing.T) {
 	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.Replace(version, "-SNAPSHOT", ".dev0", 1),
 		"DEBIAN", strings.Replace(version, "-", "~", 1)).Replace
 	checks := map[string]string{ // a command for the file $f
-		"concordat_VERSION_amd64.deb":               `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN amd64"`,
-		"concordat_VERSION_arm64.deb":               `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN arm64"`,
-		"concordat_tx-PEP440-py3-none-any.whl":      `PYTHONPATH=$f python3 -S -c 'import concordat, importlib.metadata as m; assert m.version("concordat-tx") == "PEP440"'`,
-		"concordat_tx-PEP440.tar.gz":                `tar -tzf $f concordat_tx-PEP440/src/concordat/__init__.py`,
-		"concordat-VERSION.tgz":                     `tar -xzf $f && node -e 'require("./package/dist"); assert.equal(require("./package/package.json").version, "VERSION")'`,
-		"concordat-chart-VERSION.tgz":               `tar -xzOf $f concordat/Chart.yaml | grep -x "version: VERSION"`,
-		"concordat-core-VERSION.jar":                `javap -cp $f io.github.concordattx.Concordat`,
-		"concordat-spring-boot-starter-VERSION.jar": `jar -tf $f | grep AutoConfiguration.imports`,
-		"concordat-parent-VERSION.pom":              `grep '<version>VERSION<' $f`,
-		"concordat-core-VERSION.pom":                `grep '<version>VERSION<' $f`,
-		"concordat-spring-boot-starter-VERSION.pom": `grep '<version>VERSION<' $f`,
+		"concordat_VERSION_amd64.deb":          `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN amd64"`,
+		"concordat_VERSION_arm64.deb":          `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN arm64"`,
+		"concordat_tx-PEP440-py3-none-any.whl": `PYTHONPATH=$f python3 -S -c 'import concordat, importlib.metadata as m; assert m.version("concordat-tx") == "PEP440"'`,
+		"concordat_tx-PEP440.tar.gz":           `tar -tzf $f concordat_tx-PEP440/src/concordat/__init__.py`,
+		"concordat-VERSION.tgz":                `tar -xzf $f && node -e 'require("./package/dist"); assert.equal(require("./package/package.json").version, "VERSION")'`,
+		"concordat-chart-VERSION.tgz":          `tar -xzOf $f concordat/Chart.yaml | grep -x "version: VERSION"`,
+		"concordat-go-VERSION.tar.gz":          `tar -tzf $f concordat-go/go.mod`,
+		"go-tags.txt":                          `grep -x sdk/go/vVERSION $f && grep -x sdk/go/concordatpgx/vVERSION $f`,
+		"concordat-maven-VERSION.zip":          `jar -xf $f && javap -cp io/*/*/*/VERSION/concordat-core-VERSION.jar io.github.concordattx.Concordat`,
+		"maven-signing-key.asc":                `grep 'BEGIN PGP PUBLIC KEY' $f`,
+		"concordat-image-VERSION.tar":          `tar -tf $f oci-layout`,
+		"concordat-site-VERSION.tar.gz":        `tar -tzf $f site/index.html`,
 	}
 	platforms := []string{"linux_amd64", "linux_arm64", "darwin_arm64"}
 	for _, platform := range platforms {
@@ -86,7 +87,7 @@ func TestReleaseFiles(t *testing.T) {
 
 // Each package has its licenses, and its page has no link to a file that is not in it.
 func TestReleaseDocuments(t *testing.T) {
-	releaseVersion(t)
+	version := releaseVersion(t)
 
 	for _, c := range []struct{ files, unpack, licenses, page string }{
 		{"*_linux_amd64.tar.gz", "tar -xf $f", "*/LICENSE */THIRD_PARTY_LICENSES", "*/CHANGELOG.md"},
@@ -94,8 +95,9 @@ func TestReleaseDocuments(t *testing.T) {
 		{"*.whl", "jar -xf $f", "*.dist-info/licenses/LICENSE", "*.dist-info/METADATA"},
 		{"concordat-[0-9]*.tgz", "tar -xf $f", "package/LICENSE", "package/README.md"},
 		{"concordat-chart-*.tgz", "tar -xf $f", "concordat/LICENSE", ""},
-		{"concordat-core-*.jar", "jar -xf $f", "META-INF/LICENSE", ""},
-		{"concordat-spring-*.jar", "jar -xf $f", "META-INF/LICENSE", ""},
+		{"concordat-go-*.tar.gz", "tar -xf $f", "*/LICENSE", "*/README.md"},
+		{"concordat-maven-*.zip", "jar -xf $f; jar -xf io/*/*/*/*/*-core-" + version + ".jar", "META-INF/LICENSE", ""},
+		{"concordat-maven-*.zip", "jar -xf $f; jar -xf io/*/*/*/*/*-starter-" + version + ".jar", "META-INF/LICENSE", ""},
 	} {
 		dir := t.TempDir()
 		shell(t, dir, fmt.Sprintf("f=$(ls %s/%s); %s; ls %s", *release, c.files, c.unpack, c.licenses))

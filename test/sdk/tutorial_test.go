@@ -25,25 +25,29 @@ func TestTutorial(t *testing.T) {
 
 	// The tutorials compile, so they do not run beside other tests.
 	for _, language := range languageNames() {
-		t.Run(language, func(t *testing.T) { followTutorial(t, language) })
+		t.Run(language, func(t *testing.T) {
+			// This keeps the suite from building the library while the tutorial does.
+			_, err := build(language)
+			must(t, err)
+
+			useBuiltProgram := []string{"make build\n", "", "$PWD/bin:", cluster.Program("") + ":"}
+			followTutorial(t, language, Root(), useBuiltProgram)
+		})
 	}
 }
 
-func followTutorial(t *testing.T, language string) {
+// followTutorial begins in the directory start. install has old and new pairs for the commands that install Concordat.
+func followTutorial(t *testing.T, language, start string, install []string) {
 	must(t, dbserver.Installed())
-	// This keeps the suite from building the library while the tutorial does.
-	_, err := build(language)
-	must(t, err)
 	dir := dbserver.OpenTemp(t)
 	must(t, os.Chmod(dir, 0o777|os.ModeSticky)) // it stands in for /tmp
 	t.Cleanup(func() { document.StopPostgres(filepath.Join(dir, "tutorial-postgres")) })
 
-	// Only the directory and the addresses differ from the pages, and the program is built already.
+	// Apart from the installation, only the directory and the addresses differ from the pages.
 	pages := []string{"docs/start/setup.md", "docs/start/" + language + ".md"}
-	blocks := document.Blocks(t, Root(), []string{
+	blocks := document.Blocks(t, Root(), append([]string{
 		"/tmp/", dir + "/", "127.0.0.1", cluster.Network(t) + "1", "concordat dev", "concordat dev --port 0",
-		"make build\n", "", "$PWD/bin:", cluster.Program("") + ":",
-	}, pages...)
+	}, install...), pages...)
 	for _, page := range pages {
 		text, err := os.ReadFile(filepath.Join(Root(), page))
 		must(t, err)
@@ -52,7 +56,7 @@ func followTutorial(t *testing.T, language string) {
 		}
 	}
 	// The variables choose the versions that the library's checks use, and save time.
-	terminal := document.Open(t, Root(), "PIP_CONSTRAINT="+filepath.Join(Root(), "sdk/python/requirements-dev.txt"), "PIP_COMPILE=false",
+	terminal := document.Open(t, start, "PIP_CONSTRAINT="+filepath.Join(Root(), "sdk/python/requirements-dev.txt"), "PIP_COMPILE=false",
 		"PYTHONDONTWRITEBYTECODE=", "npm_config_prefer_offline=true", "npm_config_audit=false", "JDK_JAVA_OPTIONS="+strings.Join(quickJVM, " "))
 
 	var c *console

@@ -38,7 +38,7 @@ securityContext: {{ toJson .Values.podSecurityContext }}
 {{- end }}
 
 {{- define "concordat.container" -}}
-image: {{ required "set image to the one that you have built from deploy/docker/Dockerfile" .Values.image | quote }}
+image: {{ .Values.image | default (print "ghcr.io/concordat-tx/concordat:" .Chart.Version) | quote }}
 {{- with .Values.imagePullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}

@@ -9,6 +9,7 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>concordat-core</artifactId>
+  <name>Concordat Core</name>
   <description>Concordat for JDBC, servlets, java.net.http, Dubbo and gRPC</description>
 
   <dependencies>

@@ -9,6 +9,7 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>concordat-spring-boot-starter</artifactId>
+  <name>Concordat Spring Boot Starter</name>
   <description>Concordat for Spring Boot</description>
 
   <dependencies>

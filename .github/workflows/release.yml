@@ -1,0 +1,155 @@
+# A tag builds, signs and uploads a release. A manual run is a dry run: it builds the same files and stops.
+# docs/CONTRIBUTING.md lists the accounts and secrets.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]+.[0-9]+.[0-9]+"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  # This job runs the build tools of four languages, so it gets no secrets.
+  build:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: golang:1.26-bookworm # as root on Debian, the targets install what they need
+      options: --init --privileged # for Buildah
+    env: # the checkout belongs to another user than root
+      GIT_CONFIG_COUNT: 1
+      GIT_CONFIG_KEY_0: safe.directory
+      GIT_CONFIG_VALUE_0: "*"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 24
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: make release
+      - uses: actions/upload-artifact@v4
+        with: { name: build, path: bin/release }
+
+  sign:
+    if: github.event_name == 'push'
+    needs: build
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: release
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with: { name: build, path: bin/release }
+      - run: make release STEPS='sign checksums'
+        env:
+          RELEASE_GPG_KEY: ${{ secrets.RELEASE_GPG_KEY }}
+      - uses: actions/upload-artifact@v4
+        with: { name: release, path: bin/release }
+
+  # Most registries accept a version only once. Each has its own job, so that a failed upload can be repeated alone.
+  maven-central:
+    needs: sign
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: release
+    steps:
+      - uses: actions/download-artifact@v5
+        with: { name: release }
+      - run: |
+          curl --fail-with-body --header "Authorization: Bearer $TOKEN" --form "bundle=@concordat-maven-${GITHUB_REF_NAME#v}.zip" \
+            'https://central.sonatype.com/api/v1/publisher/upload?publishingType=AUTOMATIC'
+        env:
+          TOKEN: ${{ secrets.MAVEN_CENTRAL_TOKEN }}
+
+  pypi:
+    needs: sign
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: release
+    permissions:
+      id-token: write # trusted publishing
+    steps:
+      - uses: actions/download-artifact@v5
+        with: { name: release }
+      - run: mkdir dist && mv concordat_tx-* dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+
+  npm:
+    needs: sign
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: release
+    permissions:
+      id-token: write # provenance
+    steps:
+      - uses: actions/download-artifact@v5
+        with: { name: release }
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 24
+      - run: |
+          registry=$(npm config get registry)
+          npm config set "${registry#https:}:_authToken" "$TOKEN"
+          npm publish --provenance --access public "./concordat-${GITHUB_REF_NAME#v}.tgz"
+        env:
+          TOKEN: ${{ secrets.NPM_TOKEN }}
+
+  image-and-chart:
+    needs: sign
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    permissions:
+      packages: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with: { name: release }
+      - run: |
+          version=${GITHUB_REF_NAME#v}
+          skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          skopeo copy --all "oci-archive:concordat-image-$version.tar" "docker://ghcr.io/$GITHUB_REPOSITORY:$version"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm push "concordat-chart-$version.tgz" "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
+        env:
+          TOKEN: ${{ github.token }}
+
+  go-tags-and-files:
+    needs: sign
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with: { name: release, path: bin/release }
+      - run: sed 's|^|HEAD:refs/tags/|' bin/release/go-tags.txt | xargs git push --atomic origin
+      - run: |
+          changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See the [changelog]($changelog)." bin/release/*
+        env:
+          GH_TOKEN: ${{ github.token }}
+
+  site:
+    needs: sign
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: github-pages
+    permissions:
+      pages: write
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with: { name: release }
+      - run: tar -xzf concordat-site-*.tar.gz
+      - uses: actions/upload-pages-artifact@v4
+        with: { path: site }
+      - uses: actions/deploy-pages@v4
