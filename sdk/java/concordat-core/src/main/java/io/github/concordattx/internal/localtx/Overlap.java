@@ -16,9 +16,20 @@ import java.util.concurrent.locks.Condition;
 
 /**
  * Decides which local transaction may use a branch. Two transactions on one connection do not lock each other out, and
- * the rollback of one would undo the other. So only one, the current one, has savepoints. It gives way while it has
- * nothing to undo, and after that others can only wait, or read beside it. Whatever no serial order of the transactions
- * explains fails the run. All methods need the lock of the branch.
+ * the rollback of one would undo the other. Therefore only one, the <em>current</em> transaction, has savepoints.
+ *
+ * <p>For example, a request has two connections, with the open transactions A and B:
+ *
+ * <ol>
+ *   <li>A reads, and becomes current.
+ *   <li>B updates a row. A has nothing to undo, so its savepoints are released, and B becomes current.
+ *   <li>A reads again. B needs its savepoint, so A waits for B to end. If both are on one thread, or the wait times
+ *       out, A reads <em>beside</em> B: inside B's savepoint, where it sees the update. A write by A would fail.
+ *   <li>B commits, and A can become current again. If B rolls back after a read beside it, that was a dirty read, and
+ *       the run cannot commit.
+ * </ol>
+ *
+ * <p>Any result that no serial order of the transactions explains fails the run. All methods need the branch's lock.
  */
 final class Overlap {
     private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
@@ -26,42 +37,39 @@ final class Overlap {
     /** PostgreSQL caches this many subtransactions of a transaction. */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
+    final SharedState sharedState;
+
     private final LocalBranch local;
     private final Branch branch;
-    private final Condition turnEnded;
+    private final Condition currentEnded;
     private final Set<SavepointTransaction> open = new HashSet<>();
     private final SharedReads sharedReads;
     /** The number of local transactions that have sent a write, over all calls of a hold. */
     private int writers;
 
+    /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
     /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
     private SavepointTransaction overdueWriter;
-    /** The transaction whose statement may have fixed the snapshot of the branch, or null. */
-    private SavepointTransaction firstReader;
-    /** The open session that has taken a session lock, or null. */
-    private Session locker;
-    /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
-    private SavepointTransaction unknownSetter;
-
     /** In test mode, the part of the test's own transaction that is inside the run, or null. */
-    private SavepointTransaction enclosed;
+    private SavepointTransaction testTransaction;
 
-    Overlap(LocalBranch local, Condition turnEnded) {
+    Overlap(LocalBranch local, Condition currentEnded) {
         this.local = local;
         branch = local.branch;
-        this.turnEnded = turnEnded;
+        this.currentEnded = currentEnded;
         sharedReads = new SharedReads(branch);
+        sharedState = new SharedState(branch);
     }
 
-    /** The calls of a hold share a snapshot, as the local transactions of one request do. */
+    /** Takes over from the previous call of a hold. */
     void continueAfter(Overlap earlierCall, boolean itMayHaveWritten) {
-        firstReader = earlierCall.firstReader;
+        sharedState.continueAfter(earlierCall.sharedState);
         writers = earlierCall.writers;
         sharedReads.continueAfter(earlierCall.sharedReads, itMayHaveWritten);
     }
 
-    /** Precedes a setter of the driver. It may send a SET, which lands in the savepoint of the last read. */
+    /** Stops sharing the last read's savepoint, because a setter of the driver may send a SET into it. */
     void beforeSetter() {
         sharedReads.withdraw();
     }
@@ -70,7 +78,7 @@ final class Overlap {
     void abandon() {
         open.clear();
         current = null;
-        turnEnded.signalAll();
+        currentEnded.signalAll();
     }
 
     SavepointTransaction begin(SavepointTransaction.Kind kind) {
@@ -80,8 +88,8 @@ final class Overlap {
     }
 
     /** Nobody commits the test's own transaction, so its work in the run counts when the function returns. */
-    void enclose(SavepointTransaction transaction) {
-        enclosed = transaction;
+    void setTestTransaction(SavepointTransaction transaction) {
+        testTransaction = transaction;
     }
 
     boolean isCurrent(SavepointTransaction transaction) {
@@ -102,39 +110,46 @@ final class Overlap {
             Work<T, SQLException> method)
             throws SQLException {
         transaction.thread = Thread.currentThread();
-        boolean hasTurn = awaitTurn(transaction, text);
-        if (unknownSetter != null && !unknownSetter.equals(transaction)) {
-            throw branch.run.refuse(
-                    "another local transaction has changed a setting by set_config with a computed name or"
-                            + " scope, so it would leak into this one. Use a literal or a parameter for both");
-        }
-        checkSnapshot(transaction, text);
+        boolean becameCurrent = makeCurrent(transaction, text);
+
+        sharedState.checkSettings(transaction);
+        sharedState.checkSnapshot(transaction, text);
         sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 
         // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
         boolean ignoresFetchSize = transaction.kind == SavepointTransaction.Kind.STATEMENT
                 && branch.dialect().streamsOnlyInTransactions();
-        if (statement != null && (!hasTurn || ignoresFetchSize)) {
+        if (statement != null && (!becameCurrent || ignoresFetchSize)) {
             statement.setFetchSize(0);
         }
-        if (!hasTurn) {
-            return readBeside(session, transaction, text, statement, method);
-        }
 
+        return becameCurrent
+                ? executeAsCurrent(session, transaction, text, statement, method)
+                : readBeside(session, transaction, text, statement, method);
+    }
+
+    private <T> T executeAsCurrent(
+            Session session,
+            SavepointTransaction transaction,
+            SqlText text,
+            Statement statement,
+            Work<T, SQLException> method)
+            throws SQLException {
         if (!transaction.isAborted()) { // Otherwise the database refuses all but ROLLBACK TO.
             beforeStatement(session, text);
             if (transaction.isFirstWrite(text)) {
                 countWriter();
             }
             transaction.beforeStatement(text);
-            unknownSetter = transaction.hasUnknownSetting ? transaction : null;
+            sharedState.recordSettings(transaction);
         }
+
         try {
             T result = watch(text, statement, method);
             transaction.statementSucceeded(text);
             branch.dialect().keepSettings(text);
-            text.savepoints().forEach(command -> follow(transaction, command));
+            text.savepoints().forEach(command -> trackSavepoint(transaction, command));
             return result;
         } catch (SQLException e) {
             transaction.statementFailed();
@@ -162,35 +177,6 @@ final class Overlap {
         }
     }
 
-    /** A plain read or a procedure may fix the snapshot. A later transaction would expect one of its own. */
-    private void checkSnapshot(SavepointTransaction transaction, SqlText text) {
-        boolean writes = text.has(SqlText.Trait.WRITE);
-        if (!writes && !text.has(SqlText.Form.QUERY)) {
-            return;
-        }
-
-        if (firstReader == null) {
-            boolean onlyLocks = text.onlyChangesRows() || (text.has(SqlText.Form.QUERY) && writes);
-            firstReader = onlyLocks ? null : transaction;
-        } else if (transaction.kind != SavepointTransaction.Kind.STATEMENT && !transaction.equals(firstReader)) {
-            branch.checkSharedSnapshot();
-        }
-    }
-
-    /** A database session gets a lock that it has already, so one connection would not wait for the other. */
-    void takesSessionLock(Session session) {
-        if (locker != null && !locker.equals(session)) {
-            throw forbid("both take session locks, which would not exclude each other");
-        }
-        locker = session;
-    }
-
-    void closed(Session session) {
-        if (session.equals(locker)) {
-            locker = null;
-        }
-    }
-
     private void beforeStatement(Session session, SqlText text) {
         local.settings.beforeStatement(session, text);
         branch.ownRun(() -> branch.dialect().beforeStatement(text));
@@ -200,7 +186,7 @@ final class Overlap {
     }
 
     /** Makes a transaction the current one. Returns false if its statement must run beside a writer instead. */
-    private boolean awaitTurn(SavepointTransaction transaction, SqlText next) throws SQLException {
+    private boolean makeCurrent(SavepointTransaction transaction, SqlText next) throws SQLException {
         while (current != null && !current.equals(transaction)) {
             if (!current.hasSomethingToUndo()) {
                 branch.ownRun(current::suspend);
@@ -231,7 +217,7 @@ final class Overlap {
             while (writer.equals(current) && left > 0) {
                 // A failure of the run sends no signal.
                 long pause = Math.min(left, FAILURE_CHECK_INTERVAL);
-                left -= pause - turnEnded.awaitNanos(pause);
+                left -= pause - currentEnded.awaitNanos(pause);
                 branch.run.check();
             }
         } catch (InterruptedException e) {
@@ -300,7 +286,7 @@ final class Overlap {
     }
 
     /** Tracks the savepoints that the application sets in SQL, so that they survive a suspension. */
-    private void follow(SavepointTransaction transaction, SqlText.SavepointCommand command) {
+    private void trackSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         if (command.verb().equals("savepoint")) {
             transaction.addMark(command.name());
             return;
@@ -356,7 +342,7 @@ final class Overlap {
             if (isCurrent(transaction)) {
                 checkDirtyRead(transaction);
                 branch.ownRun(transaction::rollback);
-                unknownSetter = transaction.equals(unknownSetter) ? null : unknownSetter;
+                sharedState.rolledBack(transaction);
             }
         } finally {
             end(transaction);
@@ -373,14 +359,14 @@ final class Overlap {
         open.remove(transaction);
         if (transaction.equals(current)) {
             current = null;
-            turnEnded.signalAll();
+            currentEnded.signalAll();
         }
     }
 
-    /** Precedes the prepare. It is early if the application is still at work, and may be about to write or commit. */
+    /** Ends or refuses what is open at the prepare. If that is early, the application may still write or commit. */
     void endOpenTransactions(boolean early) {
-        if (isCurrent(enclosed) && !enclosed.isAborted()) {
-            commit(enclosed);
+        if (isCurrent(testTransaction) && !testTransaction.isAborted()) {
+            commit(testTransaction);
         }
 
         boolean mayStillWrite =

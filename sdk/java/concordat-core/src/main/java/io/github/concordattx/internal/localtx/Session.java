@@ -66,7 +66,7 @@ public final class Session {
         if (!handle.autoCommit()) {
             transaction = overlap.begin(Kind.IMPLICIT);
             if (handle.inOwnTransaction) {
-                overlap.enclose(transaction);
+                overlap.setTestTransaction(transaction);
             }
         }
     }
@@ -162,7 +162,7 @@ public final class Session {
                     + " as statements of their own");
         }
         if (text.has(Trait.ADVISORY_LOCK)) {
-            overlap.takesSessionLock(this);
+            overlap.sharedState.takesSessionLock(this);
         }
     }
 
@@ -250,7 +250,7 @@ public final class Session {
                 switchBack();
             }
             local.settings.close(this);
-            overlap.closed(this);
+            overlap.sharedState.closed(this);
         });
     }
 
