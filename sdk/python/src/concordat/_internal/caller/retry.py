@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from ..context import Bound
 from ..log import logger
@@ -49,6 +49,25 @@ def _add_note(error: Exception, note: str) -> None:
     if sys.version_info >= (3, 11):
         with suppress(AttributeError):  # a frozen dataclass
             error.add_note(note)
+
+
+def _extend_message(error: Error, text: str) -> None:
+    error.args = (f"{error}; {text}",)
+
+
+def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error:
+    """Return the failure's error. It takes precedence over what the function raised, which it may have caused."""
+    error = failure.error(run.id)
+    if raised:
+        is_same_error = type(raised) is type(error) and str(raised) == str(error)
+        error.__cause__ = raised.__cause__ if is_same_error else raised
+    return error
+
+
+def _is_repeated_call(run: Run, failure: Failure) -> bool:
+    """Report whether a service saw a second call, although the caller knows of no first. A proxy probably sent it."""
+    knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.state.protected_reads)
+    return failure.kind is SecondCallError and not knows_first_call
 
 
 class Transaction:
@@ -166,7 +185,7 @@ class Transaction:
         if not self._attempts.may_retry:
             retries = self._attempts.retries
             advice = f"if the function can safely run again, raise the option max_retries, which is {retries}"
-            error.args = (f"{error}; {advice}",)
+            _extend_message(error, advice)
         raise error
 
     @contextmanager
@@ -213,32 +232,37 @@ class Transaction:
             if isinstance(raised, Exception) and not run.in_test_mode:
                 _add_note(raised, f"concordat: transaction {id} was rolled back")
             raise raised
+
         assert run.state.failure
-        raise self._after_failure(run, run.state.failure, raised)
+        self._fail(run, run.state.failure, raised)
 
-    def _after_failure(self, run: Run, failure: Failure, raised: BaseException | None) -> Exception:
-        """Return what to raise. The failure takes precedence, because it may have caused the function's own error."""
-        error = failure.error(run.id)
-        if raised:
-            same = type(raised) is type(error) and str(raised) == str(error)
-            error.__cause__ = raised.__cause__ if same else raised
-
-        if failure.is_lock_timeout and run.detects_deadlocks:
-            self._deadlocks.add(self._attempts.options.name)
-
+    def _fail(self, run: Run, failure: Failure, raised: BaseException | None) -> NoReturn:
+        """Raise the error of a failed run, or RetryError to ask for another run."""
         # A last run that had only a remnant of the time says less than the one before it.
         if failure.kind is RunTimeoutError and run.cut_short and self._last_error:
-            return self._last_error
+            raise self._last_error
+
+        self._record_failure(run, failure)
+        error = _error_of(run, failure, raised)
+
+        if not self._is_retryable(run, failure):
+            raise error
+        if run.retry_obstacle:
+            _extend_message(error, f"it cannot be retried, because {run.retry_obstacle}")
+            raise error
+        raise RetryError(error)
+
+    def _record_failure(self, run: Run, failure: Failure) -> None:
+        """Add the failure to the report, and to the counts that later runs depend on."""
         is_outage = failure.kind is RollbackOnlyError and run.state.unavailable
         self._report.note_failure("UNAVAILABLE" if is_outage else failure.reported_kind, failure.participant)
 
-        retry = failure.kind is ConflictError
-        knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.state.protected_reads)
-        if failure.kind is SecondCallError and not knows_first_call:  # a proxy has probably repeated a call
+        if failure.is_lock_timeout and run.detects_deadlocks:
+            self._deadlocks.add(self._attempts.options.name)
+        if _is_repeated_call(run, failure):
             self._repeated_calls += 1
-            retry = self._attempts.may_retry and self._repeated_calls <= _MAX_REPEATED_CALLS
 
-        if retry and run.retry_obstacle:
-            error.args = (f"{error}; it cannot be retried, because {run.retry_obstacle}",)
-            return error
-        return RetryError(error) if retry else error
+    def _is_retryable(self, run: Run, failure: Failure) -> bool:
+        if _is_repeated_call(run, failure):
+            return self._attempts.may_retry and self._repeated_calls <= _MAX_REPEATED_CALLS
+        return failure.kind is ConflictError
