@@ -1,4 +1,7 @@
-"""Holding, as far as it depends on Python's servers and HTTP clients. The suite for libraries has the protocol."""
+"""Holding, as far as it depends on Python's servers and HTTP clients. The suite for libraries has the protocol.
+
+The tests act as a caller of the service "orders", which uses the library. Its handler calls "stock", which is a fake.
+"""
 
 import asyncio
 import io
@@ -7,7 +10,7 @@ import os
 import socket
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -30,91 +33,142 @@ import concordat.wsgi
 from concordat._internal.hold.relay import _private_directory
 from concordat.adapters import Arrival, IncomingRequest, OutgoingCall, Reply, Service
 
-TICKET = "Holder7890123456.Step567890123456"
+CREDENTIALS = {"Authorization": "secret"}
+STOCK_HOLDS = "none;hold=stock@Holder7890123456.Step567890123456"  # no receipt yet, but a ticket
 RECEIPT = "shop=id:Run45678:qualifier"
 
 
-def arrival(threads: int | None = 8, **header: Any) -> Arrival:
-    return Arrival({name.lower(): value for name, value in signed(**header).items()}, threads=threads)
+def asking_to_hold() -> dict[str, str]:
+    """Return the headers of a first call in a transaction that holds: its list of tickets is present, but empty."""
+    return signed(tickets={})
 
 
-class Stock(BaseHTTPRequestHandler):
-    """A service that is busy at first, and then holds. It records method, credentials and body of each request."""
+def arrival(headers: dict[str, str], threads: int | None = 8) -> Arrival:
+    return Arrival({name.lower(): value for name, value in headers.items()}, threads=threads)
 
-    server: Any
+
+def tickets_of(incoming: IncomingRequest) -> dict[str, str]:
+    """Return the ticket of each service, from receipts such as "none;hold=orders@A+stock@B"."""
+    holds = incoming.receipts.split(";")[1].removeprefix("hold=")
+    return dict(hold.split("@") for hold in holds.split("+"))
+
+
+class Stock(ThreadingHTTPServer):
+    """A service that is busy at the first call, holds at the second, and prepares at the end of the hold."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), StockHandler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.seen: list[tuple[str, str, bytes]] = []  # the method, credentials and body of each request
+
+
+class StockHandler(BaseHTTPRequestHandler):
+    server: Stock
 
     def do_POST(self) -> None:
-        self.reply(*((200, f"none;hold=stock@{TICKET}") if self.server.seen else (429, "busy")))
+        if self.server.seen:
+            self.reply(200, STOCK_HOLDS)
+        else:
+            self.reply(429, "busy")
 
     def do_OPTIONS(self) -> None:
         self.reply(200, f"1 {RECEIPT};hold=stock@done")
 
-    def reply(self, status: int, value: str) -> None:
+    def reply(self, status: int, reported: str) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.seen.append((self.command, self.headers["Authorization"], body))
+
         self.send_response_only(status)
-        self.send_header(*answer(self.command, self.headers["Concordat-Transaction"], value).popitem())
+        for name, value in answer(self.command, self.headers["Concordat-Transaction"], reported).items():
+            self.send_header(name, value)
         self.end_headers()
 
 
 @pytest.fixture
-def stock() -> Iterator[Any]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), Stock) as server:
-        vars(server).update(seen=[], url=f"http://127.0.0.1:{server.server_port}")
-        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+def stock() -> Iterator[Stock]:
+    with Stock() as server:
+        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}).start()
         yield server
         server.shutdown()
 
 
-@pytest.fixture(params=[False, True], ids=["all replicas alive", "a dead replica"])
+def refuse_every_other_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act as a load balancer with one live and one dead replica."""
+    real_connect = socket.socket.connect
+    is_dead = itertools.cycle([False, True])
+    closed_port = ("127.0.0.1", 2)
+
+    def connect(self: socket.socket, address: Any) -> None:
+        real_connect(self, closed_port if next(is_dead) else address)
+
+    monkeypatch.setattr(socket.socket, "connect", connect)
+
+
+def post_with_requests(url: str) -> None:
+    with concordat.requests.wrap(requests.Session()) as session:
+        session.trust_env = False
+        session.post(url, data=io.BytesIO(b"order"), headers=CREDENTIALS)
+
+
+def post_with_httpx(url: str) -> None:
+    with concordat.httpx.wrap(httpx.Client(trust_env=False)) as client:
+        client.post(url, content=io.BytesIO(b"order"), headers=CREDENTIALS)
+
+
+def post_with_httpx_on_a_loop_that_ends(url: str) -> None:
+    async def post() -> None:
+        async with concordat.httpx.wrap(httpx.AsyncClient(trust_env=False)) as client:
+            await client.post(url, content=b"order", headers=CREDENTIALS)
+
+    asyncio.run(post())
+
+
+async def check_hold_through_orders(stock: Stock, call_stock: Callable[[], Awaitable[None]]) -> None:
+    """Serve one request in orders, with call_stock as its handler. Then end the hold, which must reach stock."""
+    orders = Service(incoming="accept", service_name="orders")
+    incoming = await orders.abegin("GET", "/", arrival(asking_to_hold()))
+    assert isinstance(incoming, IncomingRequest)
+    with incoming.context():
+        await call_stock()
+    assert await incoming.aend(200) is None
+
+    end_of_hold = signed(tickets=tickets_of(incoming), end="prepare")
+    reply = await orders.abegin("OPTIONS", "/", arrival(end_of_hold))
+
+    assert isinstance(reply, Reply)
+    assert dict(reply.headers)["Concordat-Receipts"].startswith(f"1 {RECEIPT};hold=orders@done+stock@done;")
+    assert stock.seen == [
+        ("POST", "secret", b"order"),  # stock is busy
+        ("POST", "secret", b"order"),  # the client repeats the call
+        ("OPTIONS", "secret", b""),  # the end of the hold
+    ]
+
+
+@pytest.fixture(params=["all replicas alive", "a dead replica"])
 def balancer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a dead replica, every other connection is refused."""
-    connect, is_dead = socket.socket.connect, itertools.cycle([False, request.param])
-    monkeypatch.setattr(
-        socket.socket, "connect", lambda self, address: connect(self, ("127.0.0.1", 2) if next(is_dead) else address)
-    )
+    if request.param == "a dead replica":
+        refuse_every_other_connection(monkeypatch)
 
 
 @pytest.mark.usefixtures("balancer")
-@pytest.mark.parametrize("client", ["requests", "httpx", "httpx on a loop that ends", "aiohttp"])
-def test_a_client_repeats_a_streamed_body_and_ends_the_hold_after_it_is_closed(client: str, stock: Any) -> None:
-    headers, body = {"Authorization": "secret"}, io.BytesIO(b"order")
+@pytest.mark.parametrize("post", [post_with_requests, post_with_httpx, post_with_httpx_on_a_loop_that_ends])
+def test_a_client_repeats_a_streamed_body_and_ends_the_hold_after_it_is_closed(
+    post: Callable[[str], None], stock: Stock
+) -> None:
+    asyncio.run(check_hold_through_orders(stock, lambda: asyncio.to_thread(post, stock.url)))
 
-    async def call_async() -> None:
-        async with concordat.httpx.wrap(httpx.AsyncClient(trust_env=False)) as http:
-            await http.post(stock.url, content=body.read(), headers=headers)
 
-    def call() -> None:
-        if client == "requests":
-            with concordat.requests.wrap(requests.Session()) as session:
-                session.trust_env = False
-                session.post(stock.url, data=body, headers=headers)
-        elif client == "httpx":
-            with concordat.httpx.wrap(httpx.Client(trust_env=False)) as http:
-                http.post(stock.url, content=body, headers=headers)
-        else:
-            asyncio.run(call_async())
+@pytest.mark.usefixtures("balancer")
+def test_aiohttp_repeats_a_streamed_body_and_ends_the_hold_while_its_session_is_open(stock: Stock) -> None:
+    async def post(session: aiohttp.ClientSession) -> None:
+        response = await session.post(stock.url, data=io.BytesIO(b"order"), headers=CREDENTIALS)
+        response.release()
 
-    async def serve() -> object:
-        service = Service(incoming="accept", service_name="orders")
-        incoming = await service.abegin("GET", "/", arrival(tickets={}))
-        assert isinstance(incoming, IncomingRequest)
-
+    async def main() -> None:
         async with aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls]) as session:
-            with incoming.context():
-                if client == "aiohttp":  # its session must stay open
-                    (await session.post(stock.url, data=body, headers=headers)).release()
-                else:
-                    await asyncio.to_thread(call)
-            assert await incoming.aend(200) is None
+            await check_hold_through_orders(stock, lambda: post(session))
 
-            tickets = dict(each.split("@") for each in incoming.receipts.split(";")[1].removeprefix("hold=").split("+"))
-            return await service.abegin("OPTIONS", "/", arrival(tickets=tickets, end="prepare"))
-
-    reply = asyncio.run(serve())
-    assert isinstance(reply, Reply)
-    assert dict(reply.headers)["Concordat-Receipts"].startswith(f"1 {RECEIPT};hold=orders@done+stock@done;")
-    assert stock.seen == [("POST", "secret", b"order"), ("POST", "secret", b"order"), ("OPTIONS", "secret", b"")]
+    asyncio.run(main())
 
 
 def test_an_exception_that_reaches_the_server_drops_the_holds_of_its_request() -> None:
@@ -122,7 +176,7 @@ def test_an_exception_that_reaches_the_server_drops_the_holds_of_its_request() -
 
     def stock(request: httpx.Request) -> httpx.Response:
         sent.append(request.headers["Concordat-Transaction"])
-        return httpx.Response(200, headers=answer(request.method, sent[-1], f"none;hold=stock@{TICKET};read-only"))
+        return httpx.Response(200, headers=answer(request.method, sent[-1], f"{STOCK_HOLDS};read-only"))
 
     def handler() -> None:
         concordat.httpx.wrap(httpx.Client(transport=httpx.MockTransport(stock))).get("http://stock")
@@ -135,7 +189,7 @@ def test_an_exception_that_reaches_the_server_drops_the_holds_of_its_request() -
         return middleware(environ | {"wsgi.multithread": True}, start)
 
     with pytest.raises(EOFError):
-        httpx.Client(transport=httpx.WSGITransport(threaded_server)).get("http://orders", headers=signed(tickets={}))
+        httpx.Client(transport=httpx.WSGITransport(threaded_server)).get("http://orders", headers=asking_to_hold())
     assert ";end=drop" in sent[-1]
 
 
@@ -146,13 +200,11 @@ def test_a_write_cannot_commit_if_its_call_fails_in_the_body(parameter: str, fai
         raise httpx.ReadTimeout("the rest is missing")
 
     def service(request: httpx.Request) -> httpx.Response:
-        headers = answer(
-            request.method, request.headers["Concordat-Transaction"], f"none;hold=stock@{TICKET}{parameter}"
-        )
+        headers = answer(request.method, request.headers["Concordat-Transaction"], f"{STOCK_HOLDS}{parameter}")
         return httpx.Response(200, headers=headers, content=body())
 
     orders = Service(incoming="accept", service_name="orders")
-    incoming = orders.begin("GET", "/", arrival(tickets={}))
+    incoming = orders.begin("GET", "/", arrival(asking_to_hold()))
     assert isinstance(incoming, IncomingRequest)
     with incoming.context(), pytest.raises(httpx.ReadTimeout):
         concordat.httpx.wrap(httpx.Client(transport=httpx.MockTransport(service))).post("http://stock")
@@ -163,7 +215,7 @@ def test_a_write_cannot_commit_if_its_call_fails_in_the_body(parameter: str, fai
 
 
 def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
-    incoming = Service(incoming="accept", service_name="orders").begin("GET", "/", arrival(tickets={}))
+    incoming = Service(incoming="accept", service_name="orders").begin("GET", "/", arrival(asking_to_hold()))
     assert isinstance(incoming, IncomingRequest)
     with incoming.context(), pytest.raises(concordat.RollbackOnlyError, match="cannot hold"), OutgoingCall() as call:
         call.send("GET", "http://other", {}, lambda transmission: pytest.fail("it is sent"), repeatable=False)
@@ -175,36 +227,41 @@ def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
     [({}, 8, "service_name"), ({"service_name": "s"}, None, "option threads"), ({"service_name": "s"}, 1, "--threads")],
 )
 def test_a_service_that_cannot_hold_names_the_setting(options: Any, threads: int | None, advice: str) -> None:
-    reply = Service(incoming="accept", **options).begin("GET", "/", arrival(threads, tickets={}))
+    reply = Service(incoming="accept", **options).begin("GET", "/", arrival(asking_to_hold(), threads))
     assert isinstance(reply, Reply)
     assert "cannot hold" in reply.body.decode()
     assert advice in reply.body.decode()
 
 
 def test_an_unknown_server_holds_with_the_option_threads() -> None:
-    client = wsgi_client(application(int), service_name="orders", threads=4)
-    assert receipts(client.get("/", headers=signed(tickets={}))) == "none"
+    client = wsgi_client(application(lambda: None), service_name="orders", threads=4)
+    assert receipts(client.get("/", headers=asking_to_hold())) == "none"
 
 
-def test_a_middleware_that_is_not_the_first_cannot_hold() -> None:
+def test_an_asgi_middleware_that_is_not_the_first_cannot_hold() -> None:
     app = fastapi.FastAPI(title="Order service")
     app.add_middleware(concordat.asgi.Middleware, incoming="accept")
     app.add_middleware(CORSMiddleware)
     client = httpx.AsyncClient(transport=httpx.ASGITransport(app))
-    assert "after adding the others" in asyncio.run(client.get("http://service", headers=signed(tickets={}))).text
+    assert "after adding the others" in asyncio.run(client.get("http://service", headers=asking_to_hold())).text
 
+
+def test_a_django_middleware_that_is_not_the_first_cannot_hold() -> None:
     middleware = ["django.middleware.common.CommonMiddleware", "concordat.django.Middleware"]
     with django.test.override_settings(MIDDLEWARE=middleware):
-        response = asyncio.run(started(django.test.AsyncClient()).get("/", headers=signed(tickets={})))
+        response = asyncio.run(started(django.test.AsyncClient()).get("/", headers=asking_to_hold()))
     assert b"top of MIDDLEWARE" in response.content
 
 
 def test_a_request_that_unknown_code_surrounds_is_not_passed_to_another_worker() -> None:
     """That code may have put a tenant into a variable of this process."""
-    environ, app = {"wsgi.multiprocess": True}, application(int)
+    environ, app = {"wsgi.multiprocess": True}, application(lambda: None)
     with ThreadPoolExecutor() as server:
-        assert server.submit(Arrival.from_wsgi, environ, app).result()._worker
-        assert not server.submit(lambda: Arrival.from_wsgi(environ, app)).result()._worker
+        called_by_the_server = server.submit(Arrival.from_wsgi, environ, app).result()
+        called_by_unknown_code = server.submit(lambda: Arrival.from_wsgi(environ, app)).result()
+
+    assert called_by_the_server._worker
+    assert not called_by_unknown_code._worker
 
 
 def test_workers_use_no_directory_that_others_can_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
