@@ -40,7 +40,7 @@
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <spring-boot.version>4.2.1</spring-boot.version>
-    <dubbo.version>3.3.6</dubbo.version>
+    <dubbo.version>3.3.7</dubbo.version>
   </properties>
 
   <dependencyManagement>
