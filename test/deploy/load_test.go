@@ -135,7 +135,7 @@ func (s *shop) audit(t *testing.T) {
 }
 
 func hasRows(t *testing.T, db *sql.DB, query string) bool {
-	rows, err := db.QueryContext(concordat.Local(t.Context()), query)
+	rows, err := db.QueryContext(concordat.Outside(t.Context()), query)
 	must(t, err)
 	defer rows.Close()
 	found := rows.Next()
@@ -144,7 +144,7 @@ func hasRows(t *testing.T, db *sql.DB, query string) bool {
 }
 
 func storedOrders(t *testing.T, db *sql.DB) map[int]bool {
-	rows, err := db.QueryContext(concordat.Local(t.Context()), "SELECT id FROM orders")
+	rows, err := db.QueryContext(concordat.Outside(t.Context()), "SELECT id FROM orders")
 	must(t, err)
 	defer rows.Close()
 	orders := map[int]bool{}
