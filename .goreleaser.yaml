@@ -1,4 +1,4 @@
-# Run `make release`: .ci/release sets VERSION, and first fills bin/build with the libraries' packages and the documents.
+# Run `make release`: .ci/release sets VERSION, and first fills bin/build with the changelog and the licenses.
 version: 2
 project_name: concordat
 dist: bin/build/program
@@ -7,13 +7,19 @@ snapshot:
   version_template: "{{ .Env.VERSION }}"
 
 builds:
-  - main: ./cmd/concordat
+  - &program
+    id: concordat
+    main: ./cmd/concordat
     targets: [linux_amd64, linux_arm64, darwin_arm64]
     # As in the Makefile, so that the tests' build cache is used.
     env: [CGO_ENABLED=0]
     # `concordat version` shows the commit, whatever GOFLAGS the machine has.
     flags: [-trimpath, -buildvcs=true]
     ldflags: ["-s -w -X github.com/concordat-tx/concordat/node.release=v{{ .Version }}"]
+  - <<: *program
+    id: concordat-conform
+    main: ./cmd/concordat-conform
+    binary: concordat-conform
 
 archives:
   - name_template: "concordat_{{ .Version }}_{{ .Os }}_{{ .Arch }}"
@@ -22,10 +28,11 @@ archives:
       - LICENSE
       - { src: bin/build/THIRD_PARTY_LICENSES, strip_parent: true }
       - { src: bin/build/CHANGELOG.md, strip_parent: true }
-      - { src: docs/deploy/systemd/*, dst: systemd, strip_parent: true }
+      - { src: deploy/systemd/*, dst: systemd, strip_parent: true }
 
 nfpms:
   - formats: [deb]
+    ids: [concordat]
     file_name_template: "concordat_{{ .Version }}_{{ .Arch }}"
     maintainer: The Concordat authors
     license: Apache-2.0
@@ -35,21 +42,19 @@ nfpms:
       Concordat replicates each step of two-phase commit through a Raft log.
     dependencies: [passwd]
     contents:
-      - { src: docs/deploy/systemd/*, dst: /usr/lib/systemd/system/, file_info: { mode: 0644 } }
-      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-mysql@.service, file_info: { mode: 0644 } }
-      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-kv@.service, file_info: { mode: 0644 } }
-      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-http@.service, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/*, dst: /usr/lib/systemd/system/, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-mysql@.service, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-kv@.service, file_info: { mode: 0644 } }
+      - { src: deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-http@.service, file_info: { mode: 0644 } }
       - { dst: /etc/concordat, type: dir, file_info: { mode: 0750 } }
-      - { src: docs/deploy/debian/databases.yaml, dst: /etc/concordat/databases.yaml, type: config, file_info: { mode: 0644 } }
+      - { src: deploy/debian/databases.yaml, dst: /etc/concordat/databases.yaml, type: config, file_info: { mode: 0644 } }
       - { src: LICENSE, dst: /usr/share/doc/concordat/copyright, file_info: { mode: 0644 } }
       - { src: bin/build/THIRD_PARTY_LICENSES, dst: /usr/share/doc/concordat/THIRD_PARTY_LICENSES, file_info: { mode: 0644 } }
       - { src: bin/build/CHANGELOG.md, dst: /usr/share/doc/concordat/CHANGELOG.md, file_info: { mode: 0644 } }
     scripts:
-      postinstall: docs/deploy/debian/postinst
-      preremove: docs/deploy/debian/prerm
-      postremove: docs/deploy/debian/postrm
+      postinstall: deploy/debian/postinst
+      preremove: deploy/debian/prerm
+      postremove: deploy/debian/postrm
 
 checksum:
-  name_template: checksums.txt
-  extra_files:
-    - glob: bin/build/libraries/*
+  disable: true # .ci/release writes one list for all files

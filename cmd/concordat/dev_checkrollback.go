@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/rollbackcheck"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/subprocess"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -20,18 +21,18 @@ func newCheckRollbackCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check-rollback -- COMMAND [ARGUMENT...]",
 		Short: "Roll back every transaction while a command runs, and list the tables that change anyway",
-		Long: `Find the writes of your application that commit outside its transactions. It needs a running
-'concordat dev' and the variables that dev has printed.
+		Long: `Find application writes that commit outside their distributed transaction. Requires a
+running 'concordat dev' and the variables that dev has printed.
 
 COMMAND exercises the application, for example with curl. While it runs, every transaction
 that tries to commit is rolled back instead. The check then compares all tables of dev's
-databases with their state before. It does not undo the changes that it finds.
+databases with their previous contents. It does not undo the changes that it finds.
 
-The exit status is 0 only if a transaction was rolled back, every row could be read, and no
-table changed. COMMAND's own status does not count, because its requests are meant to fail.
-Its output goes to standard error. Commits resume when the check ends or is killed.
+The exit status is 0 only if a transaction was rolled back, every row could be read, and
+no table changed. COMMAND's exit status is ignored, because its requests are expected to
+fail. Its output goes to standard error. Commits resume when the check ends or is killed.
 
-docs/guides/testing.md says what the check cannot see.`,
+See docs/guides/testing.md for the limitations of this check.`,
 		Example: `  concordat dev check-rollback -- curl -s -d seat=12A http://127.0.0.1:8080/bookings
   concordat dev check-rollback --ignore django_session --ignore 'shop:qrtz_*' -o json -- ./place-orders.sh`,
 		Args: commandAfterDash,
@@ -48,7 +49,7 @@ docs/guides/testing.md says what the check cannot see.`,
 			return nil, usageErrorf("--wait: must not be negative, got %s", *wait)
 		}
 		if len(a.nodes) == 0 { // the default is the address of a server
-			return nil, usageErrorf("%s is not set: start 'concordat dev', and load the variables that it prints into this shell", nodesVariable)
+			return nil, usageErrorf("%s is not set: start 'concordat dev', and load the variables that it prints into this shell", config.NodesVariable)
 		}
 
 		options := rollbackcheck.Options{
@@ -145,11 +146,11 @@ No rolled-back transaction included %s. The usual causes:
 A transaction included %s, but these writes were not part of it. The usual causes:
   - They went through a second pool or data source, or a client, that is not wrapped.
   - They ran on another thread, such as that of an executor or a circuit breaker.
-  - They ran before or after the transaction, were marked as local, or used a one-phase commit.`
+  - They ran before or after the transaction, were marked as outside work, or used a one-phase commit.`
 
 	adviceForChanges = `
 The changes are still in the database. Reset the data before you check again, because a write of the
-same values cannot be seen. For remedies, see docs/guides/testing.md#when-a-table-changes.
+same values cannot be seen. For remedies, see docs/guides/testing.md#diagnosing-escaped-writes.
 If a table is meant to change without a commit, as sessions and error logs are, exclude it with --ignore TABLE.`
 )
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -25,7 +26,7 @@ func isGroup(cmd *cobra.Command) bool { return cmd.HasSubCommands() && cmd.Use =
 
 // Every command has a summary, checks its arguments and has valid examples.
 func TestEveryCommandHasHelp(t *testing.T) {
-	all := everyCommand(newRootCommand(quietApp()))
+	all := config.EveryCommand(newRootCommand(quietApp()))
 	if len(all) < 25 {
 		t.Errorf("only %d commands", len(all))
 	}
@@ -109,7 +110,7 @@ func TestEveryCommandHasAScript(t *testing.T) {
 		t.Fatalf("no scripts: %v", err)
 	}
 	scripts := []byte("exec concordat demo\nexec concordat dev check-rollback\n") // test/e2e runs them
-	scripts = append(scripts, "exec concordat point restore\n"...)                // test/failover does, after real recoveries
+	scripts = append(scripts, "exec concordat restore-point restore\n"...)        // test/failover does, after real recoveries
 	for _, name := range files {
 		text, err := os.ReadFile(name)
 		if err != nil {
@@ -120,7 +121,7 @@ func TestEveryCommandHasAScript(t *testing.T) {
 	for line := range badUsage {
 		scripts = append(scripts, "exits 2 concordat "+line+"\n"...)
 	}
-	for _, cmd := range everyCommand(newRootCommand(quietApp())) {
+	for _, cmd := range config.EveryCommand(newRootCommand(quietApp())) {
 		if isGroup(cmd) {
 			continue
 		}
@@ -138,16 +139,15 @@ func TestEveryCommandHasAScript(t *testing.T) {
 
 // badUsage maps invalid command lines to a pattern that their error must match.
 var badUsage = map[string]string{
-	"frobnicate":                `no command "frobnicate"`,
-	"version x":                 "unknown command",
-	"version -o xml":            "table, json or jsonl",
-	"alerts show":               `no command "show"`,
-	"alerts list now":           "unknown command",
-	"cluster destroy":           `no command "destroy"`,
-	"cluster members now":       "unknown command",
-	"cluster members --nodes x": `--nodes \(or CONCORDAT_NODES\)`,
-	"cluster transfer n1 n2":    "accepts at most 1 arg",
-	"demo now":                  "unknown command",
+	"frobnicate":               `no command "frobnicate"`,
+	"version x":                "unknown command",
+	"version -o xml":           "table, json or jsonl",
+	"alerts show":              `no command "show"`,
+	"alerts list now":          "unknown command",
+	"cluster destroy":          `no command "destroy"`,
+	"cluster status --nodes x": `--nodes \(or CONCORDAT_NODES\)`,
+	"cluster transfer n1 n2":   "accepts at most 1 arg",
+	"demo now":                 "unknown command",
 	"dev --postgres postgres://ann:pass@h/d?a=b": "--postgres: must be NAME=DSN",
 	"dev --mysql a":                          "--mysql: must be NAME=DSN",
 	"dev --kv a=b":                           "--kv: must be a name",
@@ -194,16 +194,12 @@ var badUsage = map[string]string{
 	"tx watch --until-finished":  "--until-finished",
 	"tx watch a --timeout -1s":   "--timeout",
 
-	"participants add a":                                 "--endpoint",
-	"participants remove a --wait -1s":                   "--wait",
-	"participants remove a --yes":                        "--yes",
-	"participants remove a --give-up":                    "--yes",
-	"participants lost-commits":                          "accepts 1 arg",
-	"participants accept-instance":                       "accepts 1 arg",
-	"participants conform":                               "--endpoint",
-	"participants conform --endpoint a:1 --run '('":      "--run",
-	"participants conform --endpoint a:1 --payload none": "--payload",
-	"participants conform --endpoint a:1 ./mine":         "goes after --",
+	"participants add a":               "--endpoint",
+	"participants remove a --wait -1s": "--wait",
+	"participants remove a --yes":      "--yes",
+	"participants remove a --give-up":  "--yes",
+	"participants lost-commits":        "accepts 1 arg",
+	"participants accept-instance":     "accepts 1 arg",
 
 	"server":                     "--id",
 	"server --id a":              "--data-dir",
@@ -239,7 +235,7 @@ var badUsage = map[string]string{
 
 func TestBadUsage(t *testing.T) {
 	t.Chdir(t.TempDir())
-	t.Setenv(nodesVariable, freeAddress(t))
+	t.Setenv(config.NodesVariable, freeAddress(t))
 	for name, text := range map[string]string{"odd.json": `{"brunches": []}`, "short": "short", "good": "only they know this secret"} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -265,8 +261,8 @@ func TestServerChecksItsFlags(t *testing.T) {
 			"--listen", "127.0.0.1:0", "--raft-listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"}, flags...)...)
 	}
 	for _, flag := range []string{
-		"--max-in-flight=0", "--max-in-flight-bytes=1", "--max-undelivered=-1", "--max-branches=65", "--max-payload-bytes=100000000",
-		"--max-transaction-bytes=0", "--retention=-1s", "--retention-count=-1", "--alert-after=0s", "--disk-reserve=2",
+		"--max-in-flight=0", "--max-in-flight-bytes=1", "--max-undelivered=-1", "--max-participants=65",
+		"--retention=-1s", "--retention-count=-1", "--alert-after=0s", "--disk-reserve=2",
 	} {
 		t.Run(flag, func(t *testing.T) { server(t, flag).want(t, exitUsage) })
 	}
@@ -275,17 +271,4 @@ func TestServerChecksItsFlags(t *testing.T) {
 		server(t, "--peers", "n2=192.0.2.1:7101").want(t, exitError, "--credentials", "concordat init", "--insecure")
 		run(t, "agent", "kv", "--name", "a", "--data-dir", t.TempDir(), "--nodes", "192.0.2.1:7001").want(t, exitError, "--credentials")
 	})
-}
-
-func TestPasswordFileIsReread(t *testing.T) {
-	f := &agentFlags{dsn: "x", maxBranches: 1, passwordFile: filepath.Join(t.TempDir(), "password")}
-	_ = f.checkDatabase() // the file does not exist yet
-	for _, want := range []string{"old", "rotated"} {
-		if err := os.WriteFile(f.passwordFile, []byte(want+"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := f.password(t.Context()); got != want {
-			t.Errorf("got %q, %v; want %q", got, err, want)
-		}
-	}
 }

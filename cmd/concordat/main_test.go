@@ -12,7 +12,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -58,7 +59,7 @@ func (r result) want(t *testing.T, status int, stderr ...string) result {
 
 // freeAddress returns an address that is reserved for the test.
 func freeAddress(t testing.TB) string {
-	port, reservation, err := local.ReservePort()
+	port, reservation, err := localcluster.ReservePort()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,7 +71,7 @@ func freeAddress(t testing.TB) string {
 // leave no goroutine behind.
 func TestServicesStopGracefully(t *testing.T) {
 	address, metrics := freeAddress(t), freeAddress(t)
-	t.Setenv(nodesVariable, address)
+	t.Setenv(config.NodesVariable, address)
 	start := func(args ...string) {
 		ctx, cancel := context.WithCancel(context.Background())
 		status := make(chan int, 1)

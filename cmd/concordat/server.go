@@ -7,13 +7,8 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"os/signal"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
-	"syscall"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/spf13/cobra"
@@ -21,7 +16,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
@@ -33,14 +29,15 @@ func newServerCommand(a *app) *cobra.Command {
 	return a.nodeCommand(&cobra.Command{
 		Use:   "server --id ID --data-dir DIR --peers ID=host:port,…",
 		Short: "Run one coordinator node",
-		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers, and
-run 'concordat cluster bootstrap' once; until then they wait. --id selects this node's
-entry. Later, --peers only says where the nodes are now, and an empty node that is not a
-member joins them. A cluster of three nodes tolerates the loss of one. On Ctrl-C or
-SIGTERM the node transfers its leadership and shuts down gracefully.
+		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers, and run
+'concordat cluster bootstrap' once; until then they wait. --id selects this node's entry.
+After that, --peers only supplies the nodes' current addresses. To add a node, start it
+with an empty data directory and --peers that list itself and a running member; it joins
+as a learner, and votes once it has caught up. A cluster of three nodes tolerates the loss
+of one. On Ctrl-C or SIGTERM the node transfers its leadership and shuts down gracefully.
 
-All ports use TLS. If all nodes run on this machine, they create their credentials in the
-user's configuration directory. For several machines, see 'concordat init'.
+All ports use TLS. When all nodes run on this machine, they create their credentials in
+the user's configuration directory. For several machines, see 'concordat init'.
 
 ` + databasesFileHelp,
 		Example: `  concordat server --id n1 --data-dir data/n1 --listen 127.0.0.1:7001 --http-listen 127.0.0.1:7201 \
@@ -48,38 +45,7 @@ user's configuration directory. For several machines, see 'concordat init'.
 	})
 }
 
-func newClusterJoinCommand(a *app) *cobra.Command {
-	return a.nodeCommand(&cobra.Command{
-		Use:   "join ADDRESS --id ID --data-dir DIR --raft-listen host:port",
-		Short: "Run a new node and add it to a cluster",
-		Long: `Add this node to a cluster and run it, with the flags of 'concordat server'. ADDRESS is
-the gRPC address of any member. The node is a learner until it has caught up, and then
-votes. To restart it, use the same command or 'concordat server'.`,
-		Example: `  concordat cluster join 127.0.0.1:7001 --id n4 --data-dir data/n4 \
-      --listen 127.0.0.1:7004 --raft-listen 127.0.0.1:7104 --http-listen 127.0.0.1:7204`,
-		Args: cobra.ExactArgs(1),
-	})
-}
-
-func newClusterReplaceCommand(a *app) *cobra.Command {
-	return a.nodeCommand(&cobra.Command{
-		Use:   "replace NODE ADDRESS --id ID --data-dir DIR --raft-listen host:port",
-		Short: "Run a new node in the place of a member",
-		Long: `Like 'concordat cluster join', but also remove the member NODE. To restart the new node,
-use 'concordat server'; it completes an interrupted replacement.
-
-If --id is NODE, the old process must be stopped. Use this when its data is lost, damaged
-or outdated. Existing data moves to a subdirectory previous-TIME of --data-dir. The
-certificates of NODE stay valid: if the old one may be in other hands, issue a new one
-and revoke the old serial number.
-With another --id, NODE is removed and revoked as soon as the new node votes, and exits.`,
-		Example: `  concordat cluster replace n3 127.0.0.1:7001 --id n3 --data-dir data/n3 \
-      --listen 127.0.0.1:7003 --raft-listen 127.0.0.1:7103 --http-listen 127.0.0.1:7203`,
-		Args: cobra.ExactArgs(2),
-	})
-}
-
-// nodeCommand makes cmd run a node, and returns it. Its arguments, if any, are [NODE] ADDRESS: the member to
+// nodeCommand makes cmd run a node, and returns it. Its arguments, if any, are NODE and ADDRESS: the member to
 // replace, and a member through which to join.
 func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	f := &serverFlags{cfg: node.DefaultConfig()}
@@ -90,7 +56,7 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	cmd.PreRunE = func(_ *cobra.Command, args []string) error {
 		log, err := a.logger(a.logLevel)
 		if err == nil && len(args) > 0 {
-			err = rpc.CheckAddress("ADDRESS", args[len(args)-1])
+			err = rpc.CheckAddress("ADDRESS", args[1])
 		}
 		if err := cmp.Or(err, f.complete()); err != nil {
 			return usageError(err)
@@ -100,7 +66,7 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
 			return usageError(err)
 		}
-		return serverError(cmp.Or(cfg.Validate(), checkOTLP(f.otlp)))
+		return serverError(cmp.Or(cfg.Validate(), daemon.CheckOTLP(f.otlp)))
 	}
 	cmd.RunE = func(_ *cobra.Command, args []string) error { return serverError(f.run(a, cmd, args)) }
 	return cmd
@@ -116,7 +82,7 @@ type serverFlags struct {
 	wan                bool
 }
 
-// define defines the flags of a node. Each is also a variable and a key of the configuration file; see settingsOf.
+// define defines the flags of a node. Each is also a variable and a key of the configuration file; see config.SettingsOf.
 // node.DefaultConfig has the defaults, and node.Config.Validate the bounds.
 func (f *serverFlags) define(flags *pflag.FlagSet) {
 	cfg, l := &f.cfg, &f.cfg.Limits
@@ -138,9 +104,7 @@ func (f *serverFlags) define(flags *pflag.FlagSet) {
 	flags.IntVar(&l.Active, "max-active", l.Active, "maximum number of unfinished transactions, excluding those that wait for an unreachable participant")
 	flags.IntVar(&l.ActiveAtOne, "max-active-at-one", l.ActiveAtOne, "maximum number of unfinished transactions per participant, excluding those that wait for an unreachable participant")
 	flags.IntVar(&l.Undelivered, "max-undelivered", l.Undelivered, "number of undelivered decisions for a participant at which its new transactions are rejected")
-	flags.IntVar(&l.Branches, "max-branches", l.Branches, "maximum number of branches per transaction")
-	flags.IntVar(&l.PayloadBytes, "max-payload-bytes", l.PayloadBytes, "maximum payload of a branch, in bytes")
-	flags.IntVar(&l.TransactionBytes, "max-transaction-bytes", l.TransactionBytes, "maximum total payload of a transaction, in bytes")
+	flags.IntVar(&l.Branches, "max-participants", l.Branches, "maximum number of participants per transaction; each branch counts as one")
 	flags.DurationVar(&cfg.Retention.Age, "retention", cfg.Retention.Age, "how long the id of a finished transaction is recognized, so that a repeated submit does not run again")
 	flags.IntVar(&cfg.Retention.Count, "retention-count", cfg.Retention.Count, "maximum number of finished transactions to retain with full details")
 	flags.IntVar(&cfg.Retention.Outcomes, "retention-outcomes", cfg.Retention.Outcomes, "maximum number of finished transactions to retain beyond --retention-count, as id and outcome only (38 bytes each)")
@@ -205,14 +169,13 @@ func (f *serverFlags) advertiseRaft() error {
 
 // run runs the node. If the node needs to be replaced, the error ends in the command for that.
 func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
-	becomeDaemon()
-	relaxTimers()
+	daemon.Init()
+	daemon.RelaxTimers()
 	ctx, cfg, member := cmd.Context(), f.cfg, ""
 	if len(args) > 0 {
-		member = args[len(args)-1]
-		cfg.Replaces = optionalArg(args[:len(args)-1])
+		cfg.Replaces, member = args[0], args[1]
 	}
-	stopTracing, err := exportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
+	stopTracing, err := daemon.ExportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
 	if err != nil {
 		return err
 	}
@@ -224,7 +187,7 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	if cfg.Credentials, err = a.serverCredentials(ctx, cfg.Logger, auth.Node.Named(cfg.Cluster.NodeID), own, peers); err != nil {
 		return err
 	}
-	onHangup(ctx, func() {
+	daemon.OnHangup(ctx, func() {
 		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
 			cfg.Logger.Error("cannot reload the list of databases; keeping the previous one", "error", err)
 		}
@@ -285,87 +248,25 @@ func serverError(err error) error {
 	return prefixed("server", err)
 }
 
-// replaceAdvice returns lines with the commands that replace the node that cmd runs, after it has failed with err.
-// member is the gRPC address of another member, if one is known.
-func (a *app) replaceAdvice(cmd *cobra.Command, id, member string, err error) string {
-	if refused, ok := errors.AsType[*cluster.RefusedError](err); ok {
-		member = refused.RPCAddress
-	}
-	intro := "Otherwise, run this in place of the node's command:"
-	if member == "" {
-		intro, member = "Otherwise, run this in place of the node's command, with the gRPC address of another member:", "ADDRESS"
-	}
-	words := []string{"concordat cluster replace", id, shellQuote(printable(member))}
-	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line
-		words = append(words, "--"+f.Name+"="+shellQuote(flagValue(f)))
-	})
+const databasesFileUsage = "YAML `file` that lists the databases whose agents run inside the node; see 'concordat server --help'"
 
-	lines := []string{
-		"If a majority of the nodes has lost its data, see 'concordat cluster recover --help' instead.",
-		"In Kubernetes, or wherever the node's command is fixed, it joins at a restart if its --peers name a member. " +
-			"First give it an empty data directory, if it has none, and then run this as an operator on your own machine:",
-		"  concordat cluster remove " + id,
-	}
-	if !a.insecure {
-		lines = append(lines, "  concordat access reinstate node/"+id)
-	}
-	lines = append(lines, intro, "  "+strings.Join(words, " "))
-	return strings.Join(lines, "\n")
-}
+const databasesFileHelp = `The node runs an agent for each database in --databases-file. Give all nodes the same
+file. SIGHUP reloads it. A database that is down does not keep the node from starting.
+  seats:
+    postgres: postgres://concordat_agent@db1/seats
+    password-file: seats.password
+  payments:
+    mysql: concordat_agent@tcp(db2)/payments
+    password-env: PAYMENTS_PASSWORD
+An entry may also have allow-sql, max-branches, max-connections and
+accept-lost-commits, which mean the same as the flags of
+'concordat agent postgres'.`
 
-var shellSafe = regexp.MustCompile(`^[\w./:,=@-]+$`)
-
-func shellQuote(word string) string {
-	if shellSafe.MatchString(word) {
-		return word
+// loadDatabases gives host the entries of file. After an error, host keeps the agents that it has.
+func loadDatabases(host *agent.Host, file string, log hclog.Logger) error {
+	specs, err := agentspec.ReadFile(file, log)
+	if err == nil {
+		host.Set(specs)
 	}
-	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-}
-
-// becomeDaemon prepares this process to run a node or a participant.
-func becomeDaemon() {
-	tuneGC()
-	local.ExitWithParent() // if the demo or 'participants conform' has started it
-}
-
-// daemonFlags adds the flags for logs and alerts, which nodes and participants share.
-func (a *app) daemonFlags(cmd *cobra.Command, webhook *string, repeat *time.Duration) {
-	flags := cmd.Flags()
-	flags.StringVar(&a.logLevel, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
-	flags.StringVar(&a.logFormat, "log-format", "text", "log format: text, or json for one object per line")
-	flags.StringVar(webhook, "alert-webhook", "", "URL to post alerts to in Alertmanager's format, such as http://host:9093/api/v2/alerts")
-	flags.DurationVar(repeat, "alert-repeat", *repeat, "how often to resend an active alert to --alert-webhook; it expires after four missed intervals")
-	secret(flags, "alert-webhook", withPassword)
-}
-
-// logger returns a logger that writes to stderr in the format of --log-format.
-func (a *app) logger(levelName string) (hclog.Logger, error) {
-	level := hclog.LevelFromString(levelName)
-	if level == hclog.NoLevel || level == hclog.Off {
-		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", levelName)
-	}
-	if a.logFormat != "text" && a.logFormat != "json" {
-		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
-	}
-	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: logOutput(a.stderr), JSONFormat: a.logFormat == "json"}), nil
-}
-
-// serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them
-// until ctx is done. See auth.FindServer for the other arguments.
-func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
-	if a.insecure {
-		signal.Ignore(syscall.SIGHUP)
-		return nil, nil
-	}
-	creds, err := auth.FindServer(a.credentials, id, own, nodes)
-	if err != nil {
-		return nil, err
-	}
-	fields := []any{"file", creds.Path(), "identity", id.String(), "domain", creds.Self().Domain(), "expires", creds.Expires()}
-	if dir := auth.Directory(filepath.Dir(creds.Path())); dir.HasCA() && id.Role == auth.Node {
-		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
-	}
-	log.Info("credentials", fields...)
-	onHangup(ctx, func() { creds.Reload() })
-	return creds, nil
+	return err
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -11,9 +10,9 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -81,25 +80,25 @@ shows that it was first submitted afterwards.`,
 func newTxResolveCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "resolve ID…",
-		Short: "Finish a transaction that needs an operator",
+		Short: "Manually resolve an in-doubt or heuristic transaction",
 		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
 Their data may then disagree with it. It is safe to repeat the command.
 
 With --acknowledge, confirm that you have checked the data of a transaction whose branches
-were committed or rolled back by hand, lost or given up. That ends the alerts
-needs_operator and split. The cluster keeps the evidence until then.
+were committed or rolled back manually, lost or given up. This clears the needs_operator
+and split alerts. The cluster keeps the evidence until then.
 
 With --commit or --abort, replace a decision that the cluster has lost or forgotten, and
-settle the transaction's prepared branches at all participants. 'concordat participants
-census --needs-operator' lists them. Commit a transaction if its client was told COMMIT or
-the data of any participant show its effects. The decision is final. If a participant does
-not answer, repeat the command when it is back.
+settle the transaction's prepared branches at all participants.
+'concordat participants prepared --needs-operator' lists them. Commit a transaction if its
+client was told COMMIT or any participant's data shows its effects. The decision is final.
+If a participant does not answer, repeat the command when it is back.
 
 An interactive transaction may have prepared branches of several runs, of which at most one
 has committed. Name it with --run; the others are rolled back. The markers in the databases
 show which run has committed.
 
-Several IDs are resolved one after the other, until the first error.`,
+Multiple IDs are resolved in order, stopping at the first error.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
   concordat tx resolve booking-42 --acknowledge
   concordat tx resolve booking-43 booking-44 --commit --reason 'seats has them'`,
@@ -210,102 +209,4 @@ func nextTryText(d *durationpb.Duration) string {
 		return "now"
 	}
 	return "in " + explain.DurationText(d.AsDuration())
-}
-
-func newTxExplainCommand(a *app) *cobra.Command {
-	return a.query(&cobra.Command{
-		Use:   "explain ID",
-		Short: "Explain why a transaction rolled back or is stuck, and what to do",
-		Long: `Explain a transaction in plain words: when it began, how each participant voted, which
-participants it is waiting for, and why calls to them failed. The output ends with
-commands that an operator can run.
-
-For a recent interactive transaction, it also says why it rolled back or was retried,
-and how to avoid it. 'concordat tx list --failed' shows the ids.
-
-Exit status: 1 if the id is unknown or may have committed in a lost history.`,
-		Example: `  concordat tx explain booking-42
-  concordat tx explain booking-42 -o json`,
-		Args: cobra.ExactArgs(1),
-	}, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		e, err := explain.Transaction(ctx, c, args[0], true)
-		if err != nil {
-			return nil, err
-		}
-		out := show(e, explanationText(e))
-		if e.State == explain.Unknown || e.State == pb.State_STATE_MAY_HAVE_COMMITTED.String() {
-			out.err = errReported
-		}
-		return out, nil
-	})
-}
-
-func explanationText(e *explain.Explanation) *text {
-	t := line("%s: %s", e.ID, e.Summary)
-	heading := func(title string, items int) {
-		if items > 0 {
-			t.line("\n%s", title)
-		}
-	}
-	if i := e.Interactive; i != nil {
-		t.line("\nWhat its caller reports")
-		t.row("  name", i.Name)
-		t.row("  participants", strings.Join(i.Participants, ", "))
-		t.row("  caller", i.Caller)
-		t.row("  duration", explain.SecondsText(i.Seconds))
-		t.row("  retries", i.Retries)
-
-		heading("Calls of its last run", len(i.Calls))
-		if i.OmittedCalls > 0 {
-			t.line("  (%d earlier not shown)", i.OmittedCalls)
-		}
-		for _, call := range i.Calls {
-			t.row("  "+call.Service, call.Result(), explain.SecondsText(call.Seconds))
-		}
-	}
-	heading("What happened", len(e.Timeline))
-	for _, m := range e.Timeline {
-		at := ""
-		if m.Time != nil {
-			at = m.Time.Local().Format("2006-01-02 15:04:05.000")
-		}
-		t.row("  "+at, m.Text)
-	}
-	heading("What it waits for", len(e.Waiting))
-	t.lines("  %s", mapped(e.Waiting, waitingText)...)
-	if len(e.Waiting) > 0 && e.BlockedBy != "" {
-		t.line("  a lock of transaction %s", e.BlockedBy)
-	}
-	heading("What it blocks", len(e.Blocks))
-	for _, b := range e.Blocks {
-		if b.Transaction != "" {
-			t.line("  transaction %s", b.Transaction)
-		} else {
-			t.line("  %s at %s", b.Session, b.Participant)
-		}
-	}
-	heading("What can be done", len(e.Advice))
-	for _, advice := range e.Advice {
-		t.line("  %s", advice.Text)
-		t.lines("    %s", advice.Command)
-	}
-	return t
-}
-
-func waitingText(m explain.PendingBranch) string {
-	text := fmt.Sprintf("the %s of %s", m.For, m.Participant)
-	switch {
-	case m.Tries == 1:
-		text += ", called once"
-	case m.Tries > 1:
-		text += fmt.Sprintf(", called %d times", m.Tries)
-	}
-	text += explain.IfSet("; the last call failed: %s", m.LastError)
-	switch {
-	case m.NextTry != nil && *m.NextTry > 0:
-		text += fmt.Sprintf("; next retry in %s", explain.SecondsText(*m.NextTry))
-	case m.NextTry != nil:
-		text += "; retrying now"
-	}
-	return text + when(m.Reachable != nil && !*m.Reachable, "; the leader cannot reach it")
 }

@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
@@ -76,14 +76,14 @@ func network(ctx context.Context, b *bench) {
 }
 
 func (b *bench) startNetworkLedgers(ctx context.Context) *networkLedgers {
-	l, cfg := new(networkLedgers), local.Config{Databases: map[string]local.Database{}}
+	l, cfg := new(networkLedgers), localcluster.Config{Databases: map[string]localcluster.Database{}}
 	for i := range networkDatabases {
 		db := b.postgres()
 		name, dsn := fmt.Sprint("ledger-", i+1), db.createLedger(ctx)
 		l.servers, l.dsns, l.pools = append(l.servers, db), append(l.dsns, dsn), append(l.pools, b.openPool(db, dsn))
 
 		cfg.Participants = append(cfg.Participants, name)
-		cfg.Databases[name] = local.Database{Kind: db.agent, DSN: dsn}
+		cfg.Databases[name] = localcluster.Database{Kind: db.agent, DSN: dsn}
 	}
 
 	l.cluster = b.newTestbed("network").startCluster(ctx, cfg)

@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -45,11 +45,15 @@ func removeNode(c *testbed, f *fault) {
 
 // grow adds two nodes on the target's host, and removes them again.
 func grow(c *testbed, f *fault) {
-	var added []*local.Process
+	var added []*localcluster.Process
 	for i := len(nodes) + 1; i <= len(nodes)+2; i++ {
 		id, at := fmt.Sprint("n", i), func(port int) string { return fmt.Sprint(c.network.Host(f.target), ":", port+i) }
+		peers := id + "=" + at(7100)
+		for _, n := range c.Nodes {
+			peers += "," + n.ID + "=" + n.Raft
+		}
 		added = append(added, c.startNode(id, f.target, []string{
-			"cluster", "join", c.Nodes[0].RPC, "--id", id, "--data-dir", filepath.Join(c.Dir, id),
+			"server", "--peers", peers, "--id", id, "--data-dir", filepath.Join(c.Dir, id),
 			"--listen", at(7000), "--raft-listen", at(7100), "--http-listen", at(7200),
 		}))
 	}
@@ -65,7 +69,7 @@ func grow(c *testbed, f *fault) {
 }
 
 // startNode starts an additional process in the network namespace of host.
-func (c *testbed) startNode(name, host string, args []string) *local.Process {
+func (c *testbed) startNode(name, host string, args []string) *localcluster.Process {
 	return c.startExtra(name, slices.Concat(c.network.Prefix(host), []string{c.binary}, args))
 }
 

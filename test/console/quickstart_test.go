@@ -4,7 +4,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -18,7 +18,7 @@ func startQuickstart(t *testing.T) (link, rolledBack string) {
 	// Descriptor 3 is closed if the test dies. The script would otherwise wait for Ctrl-C for ever.
 	const command = `{ read -u 3; kill 0; } & exec docs/examples/quickstart/run.sh`
 	env := []string{"PATH=" + cluster.Program("") + ":" + os.Getenv("PATH"), "TMPDIR=" + dbserver.OpenTemp(t)}
-	script := local.NewProcess("quickstart", "bash", t.TempDir(), []string{"-c", command}, env)
+	script := localcluster.NewProcess("quickstart", "bash", t.TempDir(), []string{"-c", command}, env)
 	must(t, script.Start())
 	t.Cleanup(func() { must(t, script.Stop(cluster.Patience)) })
 	return printed(t, script, `(http://\S+)\n`), printed(t, script, `transaction (\S+) rolled back`)
@@ -42,9 +42,9 @@ func TestQuickstart(t *testing.T) {
 	p.inspect("quickstart-rollback")
 
 	// The rollback is not in the log, so the list of aborts leads to it.
-	p.visit("transactions?state=aborted", "No transaction matches", "never reach the log")
+	p.visit("transactions?state=aborted", "No transactions match", "never reach the log")
 	p.press("main p.note a")
-	p.shows("Interactive transactions", "The latest of each caller", "book a seat")
+	p.shows("Interactive transactions", "reported by each caller", "book a seat")
 
 	// The link works again, and in a second browser.
 	p.press("[name=sign-out]")

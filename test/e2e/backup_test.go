@@ -13,8 +13,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -26,7 +26,7 @@ import (
 // certificates. Its operator aborts a transaction that is prepared in the original, which still commits it.
 func TestBackupRestoredElsewhere(t *testing.T) {
 	t.Parallel()
-	original := startAudited(t, local.Config{
+	original := startAudited(t, localcluster.Config{
 		Participants: []string{"slow"},
 		ServerArgs:   []string{"--snapshot-threshold", "1000000"}, // hashAt needs the whole log
 	})
@@ -45,13 +45,13 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 	var summaries []backup.Summary
 	for _, n := range original.Nodes {
 		acknowledged := original.Client.Index()
-		s := summaryOf(t, "backup", file, "--nodes", n.RPC)
+		s := summaryOf(t, "cluster", "backup", file, "--nodes", n.RPC)
 		if summaries = append(summaries, s); s.Index < acknowledged || s.Undecided == 0 {
 			t.Errorf("%s served %+v after index %d was acknowledged", n.ID, s, acknowledged)
 		}
 	}
-	restored := cluster.Plan(t, local.Config{})
-	if s := summaryOf(t, "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1"), "--reason", "a drill"); s != summaries[2] {
+	restored := cluster.Plan(t, localcluster.Config{})
+	if s := summaryOf(t, "cluster", "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1"), "--reason", "a drill"); s != summaries[2] {
 		t.Errorf("restored %+v from the backup %+v", s, summaries[2])
 	}
 	restored.Restart(restored.Nodes[0].Process)
@@ -124,16 +124,16 @@ func hashAt(t *testing.T, dataDir string, index uint64) string {
 // A node whose certificate the backup has revoked would lead a cluster that no other process talks to.
 func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1})
 	nodes, file, dir := "--nodes="+c.Nodes[0].RPC, filepath.Join(c.Dir, "backup"), filepath.Join(c.Dir, "restored")
 	request := auth.Request{Identity: auth.Node.Named("n2")}
 	leaked, err := c.Credentials.Issue(request)
 	must(t, err)
 	outputOf(t, "access", "revoke", "--serial", leaked.Self().Serial(), nodes)
-	outputOf(t, "backup", file, nodes)
+	outputOf(t, "cluster", "backup", file, nodes)
 
 	restore := func(credentials string) []string {
-		return []string{"restore", file, "--id", "n2", "--data-dir", dir, "--credentials", credentials}
+		return []string{"cluster", "restore", file, "--id", "n2", "--data-dir", dir, "--credentials", credentials}
 	}
 	expectFailure(t, 1, restore(leaked.Path()), leaked.Self().Serial(), "is revoked", "concordat cert issue node n2")
 	expectFailure(t, 2, restore(c.Credentials.File(auth.Admin)), "specify the file of node/n2")
@@ -146,7 +146,7 @@ func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 // The same holds for a node whose own log has revoked its certificate.
 func TestRecoverRefusesARevokedCertificate(t *testing.T) {
 	t.Parallel()
-	c := cluster.Start(t, local.Config{Nodes: 1})
+	c := cluster.Start(t, localcluster.Config{Nodes: 1})
 	n1 := c.Nodes[0]
 
 	// The running node must not load the certificate that is about to be revoked, so that goes into another directory.

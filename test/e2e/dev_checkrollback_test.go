@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -26,11 +26,11 @@ import (
 var checkLimit = flag.Duration("check-rollback", 0, "how long a check of a million rows may take; 0 skips that measurement")
 
 // launchCheck starts check-rollback in a shell that has loaded dev's variables. It does not wait for background work.
-func (d *dev) launchCheck(command []string, flags ...string) *local.Process {
+func (d *dev) launchCheck(command []string, flags ...string) *localcluster.Process {
 	d.t.Helper()
 	args := slices.Concat([]string{"dev", "check-rollback", "--wait", "0s"}, flags, []string{"--"}, command)
 	env := append(d.variables(), "CONCORDAT_NODES="+d.Nodes, "CONCORDAT_OPERATOR_CREDENTIALS="+d.OperatorCredentials)
-	p := local.NewProcess("check", cluster.Program("concordat"), d.t.TempDir(), args, env)
+	p := localcluster.NewProcess("check", cluster.Program("concordat"), d.t.TempDir(), args, env)
 	must(d.t, p.Start())
 	d.t.Cleanup(func() { _ = p.Kill() }) // fails if the process has exited
 	return p
@@ -244,7 +244,7 @@ func TestCheckRollbackInCI(t *testing.T) {
 	execute(t, openDatabase(t, "pgx", dsn), "CREATE TABLE orders (n int)")
 
 	const app = `leaky pgx "$DATABASE_URL" "$WRITE_BY" 'INSERT INTO orders VALUES (2)'`
-	blocks := document.Blocks(t, root, []string{"./my-app", app, "127.0.0.1:8080", address}, "docs/guides/testing.md: Check that everything rolls back")
+	blocks := document.Blocks(t, root, []string{"./my-app", app, "127.0.0.1:8080", address}, "docs/guides/testing.md: Verifying rollback")
 	save, run := blocks[0], blocks[1]
 
 	terminal := document.Open(t, t.TempDir(), "HOME="+t.TempDir(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"),

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -90,9 +90,9 @@ func startMoments(t *testing.T, setup momentSetup) *moments {
 		m.mysql.takeBase()
 	}
 
-	m.Cluster = cluster.Plan(t, local.Config{
+	m.Cluster = cluster.Plan(t, localcluster.Config{
 		Participants:  []string{bank, books},
-		Databases:     map[string]local.Database{bank: {Kind: "mysql", DSN: m.dsn("")}, books: {Kind: "postgres", DSN: m.booksDSN()}},
+		Databases:     map[string]localcluster.Database{bank: {Kind: "mysql", DSN: m.dsn("")}, books: {Kind: "postgres", DSN: m.booksDSN()}},
 		AgentsInNodes: !setup.separate,
 	})
 	m.StartAll()
@@ -389,7 +389,7 @@ type point struct {
 func (m *moments) createPoint() (p point, _ error) {
 	p.earlier = m.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil })
 	p.file, p.targets = filepath.Join(m.t.TempDir(), "point.json"), map[string]string{}
-	out, err := m.try("point", "create", p.file, "--credentials", m.job, "--limit", "5s")
+	out, err := m.try("restore-point", "create", p.file, "--credentials", m.job, "--limit", "5s")
 	p.firstLate = int(m.numbers.Load()) + 1
 
 	for line := range strings.Lines(out) {
@@ -453,7 +453,7 @@ func (m *moments) loseEverything(targets map[string]string) {
 
 func (m *moments) returnTo(p, other point) {
 	restore := func(p point, dir string) error {
-		_, err := m.try("point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n1", "--data-dir", dir)
+		_, err := m.try("restore-point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n1", "--data-dir", dir)
 		return err
 	}
 	dir := filepath.Join(m.Dir, "n1")
@@ -467,7 +467,7 @@ func (m *moments) returnTo(p, other point) {
 	// The first run changes the databases, and its data directory is then lost, as if it had been interrupted.
 	must(m.t, restore(p, m.t.TempDir()))
 	m.awaitError("for another node", func() error {
-		_, err := m.try("point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n2", "--data-dir", m.t.TempDir())
+		_, err := m.try("restore-point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n2", "--data-dir", m.t.TempDir())
 		return err
 	})
 	must(m.t, restore(p, dir))

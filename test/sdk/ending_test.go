@@ -242,7 +242,7 @@ var chosenIDCases = []Case{
 		x := c.Row("a")
 		c.Transaction(chosen(Unique(IDPrefix), x.Add(1))).Fails(Any, "commit alone")
 		c.Script(chosen(Unique(IDPrefix), Transaction(x.Add(2)))).OK()
-		c.Transaction(Local(chosen(Unique(IDPrefix), x.Add(4))), Fail(500)).Fails("other", "failed on purpose")
+		c.Transaction(Outside(chosen(Unique(IDPrefix), x.Add(4))), Fail(500)).Fails("other", "failed on purpose")
 		x.Is(106)
 	}},
 	{Name: "L10/a chosen id commits once", Layer: ProtocolRule, Run: func(c *C) {

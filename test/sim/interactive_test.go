@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/appdb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
@@ -35,7 +35,7 @@ func (p profile) interactive() profile {
 	return p
 }
 
-// run is one run of an interactive transaction, whose caller follows "The end of a run" in docs/design/libraries/caller.md.
+// run is one run of an interactive transaction, whose caller follows "Ending a run" in docs/design/libraries/caller.md.
 type run struct {
 	*caller
 	random  *rand.Rand
@@ -104,7 +104,7 @@ func (l *load) startRuns(ctx context.Context) {
 // execute does the work of the run and ends it. It returns how it ended.
 func (r *run) execute() string {
 	status, err := r.client.Status(r.sim.within(time.Second), "")
-	if err != nil || status.GetLeader() == "" { // L8
+	if err != nil || status.GetLeader() == "" { // without a leader, no new run starts (L8)
 		return "no leader"
 	}
 	r.req.Since, r.started = new(status.GetIndex()), time.Now()

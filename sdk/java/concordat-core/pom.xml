@@ -9,6 +9,7 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>concordat-core</artifactId>
+  <name>Concordat Core</name>
   <description>Concordat for JDBC, servlets, java.net.http, Dubbo and gRPC</description>
 
   <dependencies>
@@ -50,7 +51,7 @@
     <dependency>
       <groupId>com.tngtech.archunit</groupId>
       <artifactId>archunit</artifactId>
-      <version>1.4.1</version>
+      <version>1.5.1</version>
       <scope>test</scope>
     </dependency>
   </dependencies>

@@ -6,13 +6,13 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/limit"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/alerting"
-	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -95,7 +95,7 @@ func (rn *Runner) Alerts() (alerts []*pb.Alert) {
 	}
 	for _, p := range replicated.Read(rn.State, (*fsm.Machine).Participants) {
 		if participants.Callable(p) {
-			rn.Clients.Get(p.Name).Unacknowledged.Store(unacknowledged[p.Name])
+			rn.Clients.Get(p.Name).SetUnacknowledged(unacknowledged[p.Name])
 		}
 	}
 	return alerts

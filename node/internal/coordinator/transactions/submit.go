@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/interactive"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
@@ -12,7 +13,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // View is the leader's view of a transaction.
@@ -220,7 +220,7 @@ func (t *transaction) addCaller(ctx context.Context) (remove func()) {
 	}
 }
 
-// checkNewID returns an error unless a Submit whose id has no record may begin, in the order of A6. The order matters:
+// checkNewID returns an error unless a Submit whose id has no record may begin (A6). The order of the checks matters:
 // RUN_REFUSED tells the caller that its run has not committed, which is certain only if the earlier checks pass.
 func (rn *Runner) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts []interactive.PreparedBranch) error {
 	// The cluster from before a restore may still be running, and may have rolled back its generation's branches (A7).

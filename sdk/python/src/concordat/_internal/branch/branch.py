@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from ..context import LOCAL, Bound
+from ..context import OUTSIDE, Bound
 from ..log import logger
 from ..wire.errors import ConflictError, Error, SecondCallError
 from ..wire.failure import LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, lost_hold
@@ -127,7 +127,7 @@ class Branch(ABC):
             # Pools can deadlock as rows do, but not with a run that holds nothing yet.
             wait = state.remaining() if holds_nothing else state.connection_timeout
             try:
-                with Bound(LOCAL):
+                with Bound(OUTSIDE):
                     self.lease = lease(max(0.001, min(wait, state.remaining())))
             except PoolTimeoutError as error:
                 state.check()
@@ -164,7 +164,7 @@ class Branch(ABC):
 
     def close(self, commit: bool | None) -> bool:
         """End the branch unless ``end`` has, and return the connection. Return whether nothing is left to settle."""
-        with self.lock, Bound(LOCAL):
+        with self.lock, Bound(OUTSIDE):
             try:
                 self._end(commit)
             finally:
@@ -177,7 +177,7 @@ class Branch(ABC):
 
     def end(self, commit: bool | None) -> None:
         """Roll back an open branch, or settle a prepared one unless commit is None. ``close`` must follow."""
-        with self.lock, Bound(LOCAL):
+        with self.lock, Bound(OUTSIDE):
             self._end(commit)
 
     def _end(self, commit: bool | None) -> None:

@@ -117,7 +117,7 @@ final class Script {
                 || Collections.list(request.getHeaderNames()).stream().anyMatch(name::equalsIgnoreCase);
 
         response.setHeader("Cache-Control", "max-age=60");
-        response.getWriter().write("{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.isActive(), seesHeader));
+        response.getWriter().write("{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.inTransaction(), seesHeader));
     }
 
     private synchronized String report() {
@@ -193,7 +193,7 @@ final class Script {
         HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(url))
                 .header("Content-Type", "application/json") // Without it, Express and FastAPI do not read the script.
                 .POST(
-                        Concordat.isActive() && client instanceof ConcordatHttpClient
+                        Concordat.inTransaction() && client instanceof ConcordatHttpClient
                                 ? BodyPublishers.ofInputStream(() -> readableOnce)
                                 : BodyPublishers.ofString(body));
         headers.forEach(request::header);
@@ -230,7 +230,7 @@ final class Script {
             case "prepared" -> give(access(db).withConnection(db, connection -> Prepared.run(connection, s)));
             case "cancel_prepared" -> Prepared.cancelLatest();
             case "set_rollback_only" -> Concordat.setRollbackOnly("on purpose");
-            case "active" -> give(Concordat.isActive());
+            case "active" -> give(Concordat.inTransaction());
             case "try" -> {
                 try {
                     steps.run();
@@ -280,7 +280,7 @@ final class Script {
                     Concordat.afterRollback(() -> unchecked(steps));
                 }
             }
-            case "local" -> Concordat.local(steps);
+            case "outside" -> Concordat.outside(steps);
             case "independent" -> Concordat.independentCalls();
             case "submit" -> {
                 Map<String, String> payloads = new LinkedHashMap<>();

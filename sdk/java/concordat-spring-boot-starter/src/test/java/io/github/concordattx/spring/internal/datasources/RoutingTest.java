@@ -213,7 +213,7 @@ class RoutingTest {
                                 name -> name.equals(OutgoingCall.TRANSACTION) ? header : List.of());
 
                         request.run(() -> {
-                            Concordat.local(() -> H2.insert(router, "local"));
+                            Concordat.outside(() -> H2.insert(router, "local"));
                             assertThatThrownBy(() -> H2.insert(router, "inside"))
                                     .hasStackTraceContaining("H2 cannot take part");
                         });
@@ -317,7 +317,7 @@ class RoutingTest {
             DataSource source = context.getBean(DataSource.class);
             Runnable refused = () -> methods.withBothAnnotations(() -> H2.insert(source, "refused"));
             Runnable asAdvised = () -> {
-                Concordat.local(() -> methods.requiresNew(() -> H2.insert(source, "audit")));
+                Concordat.outside(() -> methods.requiresNew(() -> H2.insert(source, "audit")));
                 throw new IllegalStateException("declined");
             };
 
