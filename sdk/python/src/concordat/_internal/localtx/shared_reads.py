@@ -31,6 +31,7 @@ class SharedReads:
         self.is_driver_exposed = False  # the application may send statements that the library does not see
 
     def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
+        """Record whether a statement has written or may have, because sharing ends with the first write."""
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:  # a read that writes is advised to run there
@@ -51,11 +52,11 @@ class SharedReads:
         return self._written is Written.NO
 
     def keep_open(self) -> None:
-        """Follow a plain read that has succeeded."""
+        """Count a successful plain read, and leave its savepoint open for the next one."""
         self._reads += 1
 
     def release(self, branch: Branch) -> None:
-        """Precede anything but a plain read."""
+        """Release the shared savepoint. Call this before any statement other than a plain read."""
         reads, self._reads = self._reads, 0
         if not reads:
             return
@@ -67,7 +68,7 @@ class SharedReads:
             branch.end_shared_reads()
 
     def check_rollback(self, branch: Branch) -> None:
-        """Follow the rollback of a plain read that has failed. Fail the run if that has undone a write."""
+        """Fail the run if rolling back a failed read has also undone a write by an earlier read."""
         earlier_reads, self._reads = self._reads, 0
         if not earlier_reads or not branch.running:
             return
