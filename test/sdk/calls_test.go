@@ -64,6 +64,9 @@ var secondCallCases = []Case{
 			run.Call(x.Add(1)).OK()
 		})
 		run.Call(independent, y.Add(1), ordinaryCall).Answers(409, "failed second-call "+c.B.Participants[0])
+
+		prepared := strings.Join(c.B.Prepared(c), " ")
+		c.Check(strings.Count(prepared, run.ID+":") == 1, "only the ordinary branch of %s should be left prepared: %s", run.ID, prepared)
 		run.Release()
 	}},
 	{Name: "L3/an independent route needs no code in its handler", Run: func(c *C) {

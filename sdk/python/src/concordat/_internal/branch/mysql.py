@@ -11,6 +11,7 @@ from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
+from .sqlerror import NEEDS_AUTOCOMMIT, error_code
 from .state import RunState
 from .statement import Statement
 
@@ -217,7 +218,12 @@ class MySQLBranch(Branch):
     def _roll_back(self) -> None:
         with suppress(Exception):  # after a deadlock
             self.query(f"XA END {self._xid}")
-        self.query(f"XA ROLLBACK {self._xid}")
+        try:
+            self.query(f"XA ROLLBACK {self._xid}")
+        except Exception as error:
+            if not self.receipt or error_code(error) != NEEDS_AUTOCOMMIT:
+                raise
+            self._end_prepared("ROLLBACK")  # end_branch has refused the branch after its prepare
         self.query(self._call("end_branch(true)"))  # a refused session lock must not pass for a failed rollback
 
     def _end_prepared(self, verb: str) -> None:

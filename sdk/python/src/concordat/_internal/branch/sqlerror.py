@@ -18,6 +18,7 @@ SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 COMMITTED_BY_APPLICATION = "YC003"
 IMPLICIT_COMMIT = 1399
+NEEDS_AUTOCOMMIT = 1400  # to end a prepared branch
 READ_ONLY_VIOLATION = "25006"
 READ_ONLY_SESSION = (READ_ONLY_VIOLATION, 1792)  # if the marker cannot be written
 NOT_SUPPORTED = "0A000"
