@@ -41,6 +41,11 @@ func prepared(db, sql, calls string) Step {
 	return Step{"op": "prepared", "db": db, "sql": sql, "calls": calls}
 }
 
+// evaluating returns a statement that can carry the begin. It evaluates an expression once, and changes no row.
+func evaluating(expression string) string {
+	return "INSERT INTO accounts SELECT 0, 0 WHERE (" + expression + ")::text IS NULL"
+}
+
 // firstStatements is an application whose round trips to the database b are counted.
 type firstStatements struct {
 	*C
@@ -84,9 +89,9 @@ func (f firstStatements) compare(step Step, want string, savedTrips int64) {
 }
 
 func (f firstStatements) checkColdPool() {
-	query := prepared("b", "SELECT 1", "executeQuery")
-	_, cold := f.observe("b", query)
-	_, warm := f.observe("b", query)
+	update := prepared("b", evaluating("1"), "executeUpdate")
+	_, cold := f.observe("b", update)
+	_, warm := f.observe("b", update)
 	f.Check(cold > 1 && warm == 1, "got %d round trips and then %d, want only the pool's first begin to be sent alone", cold, warm)
 }
 
@@ -94,7 +99,6 @@ func (f firstStatements) checkMethods() {
 	y, warn := f.Row("b"), Unique("warn")
 	f.B.Define(f, "CREATE FUNCTION "+warn+"(n int) RETURNS int LANGUAGE plpgsql AS $$ BEGIN RAISE WARNING 'careful'; RETURN 1 / n; END $$")
 	update := fmt.Sprint("UPDATE accounts SET balance = balance + ? WHERE id = ", y.ID)
-	const series = "SELECT generate_series(1, ?)"
 
 	for _, test := range []struct {
 		sql, calls, want string
@@ -102,24 +106,23 @@ func (f firstStatements) checkMethods() {
 	}{
 		{update, "setObject 1 1, executeUpdate, getUpdateCount, getGeneratedKeys, getWarnings", "1, 1, [], null", 1},
 		{update + " AND false", "setInt 1 1, executeLargeUpdate, getMoreResults, getLargeUpdateCount", "0, false, -1", 1},
-		{update + " RETURNING balance", "setInt 1 1, execute, getResultSet, executeQuery, setInt 1 5, execute, getResultSet", "[101], [102], null, true, [107]", 1},
-		{series, "setInt 1 9, setInt 1 2, executeQuery, getUpdateCount, close, getResultSet", "[1, 2], -1, null, 55000", 1},
-		{"SELECT 2", "execute, closeOnCompletion, isClosed, getResultSet, isClosed", "false, [2], true", 1},
-		{"SELECT current_query()", "executeQuery", "[SELECT current_query()]", 1},
-		{"SELECT " + warn + "(1)", "executeQuery, getWarnings, clearWarnings, getWarnings", "careful", 1},
-		{"SELECT " + warn + "(0)", "executeQuery, getWarnings", "careful", 1},
-		{"SELECT ?, nothing()", "setInt 1 1, executeQuery", "Position: 12", 1},
-		{"SELECT 1 / ?", "setInt 1 0, executeQuery, setInt 1 1, executeQuery", "22012", 1},
+		{update + " AND balance = 100", "setInt 1 1, execute, getResultSet, getUpdateCount, execute, getUpdateCount", "false, null, 1, false, 0", 1},
+		{evaluating("1 / ?"), "setInt 1 0, setInt 1 2, executeUpdate, close, getUpdateCount", "0, null, 55000", 1},
+		{evaluating("1"), "execute, closeOnCompletion, getMoreResults, isClosed", "false, null, false, false", 1},
+		{evaluating("current_query()::int"), "executeUpdate", `integer: "INSERT`, 1},
+		{evaluating(warn + "(1)"), "executeUpdate, getWarnings, clearWarnings, getWarnings", "careful", 1},
+		{evaluating(warn + "(0)"), "executeUpdate, getWarnings", "careful", 1},
+		{evaluating("? + nothing()"), "setInt 1 1, executeUpdate", "Position: 46", 1},
+		{evaluating("1 / ?"), "setInt 1 0, executeUpdate, setInt 1 1, executeUpdate", "22012", 1},
 		{"INSERT INTO accounts VALUES (1, ?)", "setNull 1 4, executeUpdate", "23502", 1},
 
-		{series, "setInt 1 3, setMaxRows 2, executeQuery", "[1, 2]", 0},
-		{series, "setInt 1 3, setFetchSize 2, executeQuery", "[1, 2, 3]", 0},
-		{"SELECT pg_sleep(20)", "setQueryTimeout 1, executeQuery", "57014", 0},
+		{"SELECT 2", "execute, getResultSet", "[2]", 0},
+		{evaluating("pg_sleep(20)"), "setQueryTimeout 1, executeUpdate", "57014", 0},
 		{update, "setInt 1 1, addBatch, clearParameters, executeUpdate", "parameter 1", 0},
 		{update, "executeUpdate", "parameter 1", 0},
 		{update, "setInt 1 1, executeQuery", "No results", 0},
 		{update + " RETURNING id", "setInt 1 1, executeUpdate", "none was expected", 0},
-		{"SELECT 1; SELECT 2", "executeQuery", "Multiple ResultSets", 0},
+		{update + "; " + evaluating("1"), "setInt 1 1, executeUpdate", "null, 1", 0},
 	} {
 		step := prepared("b", test.sql, test.calls)
 		f.compare(step, test.want, test.savedTrips)
@@ -143,12 +146,12 @@ func (f firstStatements) checkDriverProperties() {
 	for property, saved := range savedTrips {
 		db := "b?" + property
 		f.post(Transaction(Query(db, "SELECT 1"))).OK()
-		f.compare(prepared(db, "SELECT 1 / ?", "setInt 1 0, executeQuery, setInt 1 1, executeQuery"), "[1]", saved)
+		f.compare(prepared(db, evaluating("1 / ?"), "setInt 1 0, executeUpdate, setInt 1 1, executeUpdate"), "null, 0", saved)
 	}
 }
 
 func (f firstStatements) checkCancellation() {
-	y, sleep := f.Row("b"), "SELECT pg_sleep(20) AS "+Unique("nap")
+	y, sleep := f.Row("b"), evaluating("SELECT pg_sleep(20) AS "+Unique("nap"))
 	f.Go(func() {
 		f.Eventually("the statement runs", func() bool {
 			return len(f.B.Column(f, "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query = '"+sleep+"'")) > 0
@@ -156,7 +159,7 @@ func (f firstStatements) checkCancellation() {
 		f.post(Op("cancel_prepared")).OK()
 	})
 
-	f.post(Transaction(prepared("b", sleep, "executeQuery"), y.Add(1))).OK().Says("57014", "user request")
+	f.post(Transaction(prepared("b", sleep, "executeUpdate"), y.Add(1))).OK().Says("57014", "user request")
 	y.Is(101)
 }
 
@@ -169,16 +172,16 @@ func (f firstStatements) checkAtMostOnce() {
 
 	// A begin could raise the first three as well. After the last, the driver considers a retry.
 	for _, code := range []string{"42883", "42501", "YC006", "26000"} {
-		f.post(Transaction(prepared("b", "SELECT "+fail+"('"+code+"')", "executeQuery"), y.Add(1))).OK().Says(code)
+		f.post(Transaction(prepared("b", evaluating(fail+"('"+code+"')"), "executeUpdate"), y.Add(1))).OK().Says(code)
 	}
 	y.Is(104)
 
-	f.post(Transaction(f.Call(y.Add(1)), Begin("b", Query("b", "SELECT "+next)))).Fails("second-call")
+	f.post(Transaction(f.Call(y.Add(1)), Begin("b", prepared("b", evaluating(next), "executeUpdate")))).Fails("second-call")
 	f.post(Query("b", "SELECT "+next)).OK("5")
 }
 
 func (f firstStatements) checkLostSession() {
-	terminate := prepared("b", "SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(20)", "executeQuery")
+	terminate := prepared("b", evaluating("pg_terminate_backend(pg_backend_pid()), pg_sleep(20)"), "executeUpdate")
 	got := f.post(Transaction(terminate)).Fails("rollback-only").Last()
 	f.Check(strings.HasPrefix(got, "57P01 org.postgresql.util.PSQLException"), "got %q, want the driver's own exception", got)
 }
@@ -186,19 +189,22 @@ func (f firstStatements) checkLostSession() {
 // checkFailingBegin changes a database of its own under a warm pool. Its branches roll back, so it needs no agent.
 func checkFailingBegin(c *C) {
 	db, pools := c.B.Server.NewDatabase(c), c.Pools
-	db.Define(c, "CREATE SEQUENCE executions")
+	db.Define(c, "CREATE SEQUENCE executions", "CREATE TABLE numbers (n bigint)")
 	pools.B = db.Pool(1)
-	app, count := c.StartApp(pools), Query("b", "SELECT nextval('executions')")
-	run := func(step Step) Result { return c.PostTo(app, "/run", nil, Transaction(step, Fail(500))) }
+	app, count := c.StartApp(pools), prepared("b", "INSERT INTO numbers VALUES (nextval('executions'))", "executeUpdate")
+	run := func(steps ...Step) Result {
+		return c.PostTo(app, "/run", nil, Transaction(append(steps, Fail(500))...))
+	}
+	read := Query("b", "SELECT n FROM numbers")
 
-	run(count).Fails("other", "failed on purpose").Yields("1")
+	run(count, read).Fails("other", "failed on purpose").Yields("1", "1")
 	db.Declare(c, "app.tenant", "transaction")
-	run(count).Fails("other", "failed on purpose").Yields("2")
+	run(count, read).Fails("other", "failed on purpose").Yields("1", "2")
 
 	for i, step := range []Step{Try(count), Try(Begin("b", Try(count), Try(count)))} {
 		db.Do(c, "ALTER SCHEMA concordat RENAME TO hidden")
 		run(step).Fails("rollback-only", "not set up")
 		db.Do(c, "ALTER SCHEMA hidden RENAME TO concordat")
-		run(count).Fails("other", "failed on purpose").Yields(fmt.Sprint(3 + i))
+		run(count, read).Fails("other", "failed on purpose").Yields("1", fmt.Sprint(3+i))
 	}
 }

@@ -73,7 +73,8 @@ class BranchTest {
     @Test
     void theTextOfTheBeginDoesNotNameTheRun() throws Exception {
         serve(() -> execute(source.getConnection(), "UPDATE 1"));
-        assertThat(database.texts).startsWith("CALL concordat.begin_branch(?, ?, ?, ?, ?, 1, ?); SAVEPOINT concordat_1");
+        assertThat(database.texts)
+                .startsWith("CALL concordat.begin_branch(?, ?, ?, ?, ?, 1, ?); SAVEPOINT concordat_1");
     }
 
     @Test

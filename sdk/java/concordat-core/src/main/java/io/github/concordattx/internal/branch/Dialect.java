@@ -211,17 +211,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     // Statements of the application
 
-    public abstract void beforeStatement(SqlText text) throws SQLException;
-
-    /** Returns whether the pool and the driver allow a {@link BeginCarrier}. It sends nothing. */
-    public boolean mayMergeBegin() throws SQLException {
-        return false;
-    }
-
-    /** Takes the place of {@link #beforeStatement}, and may leave the begin to {@link #execute}. */
-    public void beforeCarrier(SqlText text) throws SQLException {
-        beforeStatement(text);
-    }
+    /** Before a {@link BeginCarrier}, this may leave the begin to {@link #execute}. */
+    public abstract void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException;
 
     /** Runs the statement, with the begin if that is due. The consumer then learns which JDBC statement to cancel. */
     <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {

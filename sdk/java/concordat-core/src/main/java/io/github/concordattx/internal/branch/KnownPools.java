@@ -102,7 +102,7 @@ public final class KnownPools {
      * and pgjdbc splits it again. But autosave would undo all statements if one fails, the simple protocol goes on after an
      * error, and a negative threshold has the server parse all of them before the first runs.
      */
-    static boolean pipelinesStatements(Connection pooled) throws SQLException {
+    public static boolean pipelinesStatements(Connection pooled) throws SQLException {
         Connection driver = pooled.unwrap(Connection.class);
         return pooled.getClass().getName().startsWith("com.zaxxer.hikari.")
                 && driver.getClass().getName().equals("org.postgresql.jdbc.PgConnection")

@@ -212,7 +212,7 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    public void beforeStatement(SqlText text) throws SQLException {
+    public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
         if (state.isHeldCall()
                 && catalogToRestore == null
                 && text.sessionSettings().contains(SqlText.CATALOG)) {

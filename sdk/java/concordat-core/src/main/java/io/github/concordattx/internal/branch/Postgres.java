@@ -243,7 +243,7 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    public void beforeStatement(SqlText text) throws SQLException {
+    public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
         // A change for the session is undone only if another call follows.
         if (!text.localSettings().isEmpty()
                 || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
@@ -251,22 +251,11 @@ final class Postgres extends Dialect {
             pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
                     + join(text.sessionSettings()) + "')");
         }
-        keepLocks(text);
-        flush();
-    }
+        keepLocks(text); // If this has to ask the database, the begin goes with the question.
 
-    @Override
-    public boolean mayMergeBegin() throws SQLException {
-        return KnownPools.pipelinesStatements(connection);
-    }
-
-    @Override
-    public void beforeCarrier(SqlText text) throws SQLException {
-        boolean merges = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation) && !text.changesSettings();
-        if (merges) {
-            keepLocks(text); // If this has to ask the database, the begin goes with the question.
-        } else {
-            beforeStatement(text);
+        boolean provenBeginIsDue = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation);
+        if (!mayCarryBegin || !provenBeginIsDue || text.changesSettings()) {
+            flush();
         }
     }
 
@@ -279,8 +268,8 @@ final class Postgres extends Dialect {
         try {
             return sendBegin(takePending(), (statements, begin) -> {
                 // A space after the last semicolon would shift the position in the statement's errors.
-                PreparedStatement combined =
-                        carrier.prepareAfter(String.join("; ", statements) + ";", BEGIN_PARAMETERS);
+                String prefix = String.join("; ", statements) + ";";
+                PreparedStatement combined = carrier.combiner().prepareAfter(prefix, BEGIN_PARAMETERS);
                 bindBegin(combined, begin);
                 running.accept(combined);
                 combined.execute();
@@ -288,7 +277,7 @@ final class Postgres extends Dialect {
                 for (int i = 0; i < statements.size(); i++) {
                     combined.getMoreResults();
                 }
-                return carrier.result();
+                return carrier.result().call();
             });
         } catch (SQLException e) {
             carrierError = e;

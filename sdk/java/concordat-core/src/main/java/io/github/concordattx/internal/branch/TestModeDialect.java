@@ -96,7 +96,7 @@ final class TestModeDialect extends Dialect {
     }
 
     @Override
-    public void beforeStatement(SqlText text) {
+    public void beforeStatement(SqlText text, boolean mayCarryBegin) {
         if (text.has(SqlText.Trait.WRITE)) {
             writes++;
         }

@@ -180,11 +180,7 @@ final class Overlap {
 
     private void beforeStatement(Session session, SqlText text, Work<?, SQLException> method) {
         local.settings.beforeStatement(session, text);
-        if (method instanceof BeginCarrier) {
-            branch.ownRun(() -> branch.dialect().beforeCarrier(text));
-        } else {
-            branch.ownRun(() -> branch.dialect().beforeStatement(text));
-        }
+        branch.ownRun(() -> branch.dialect().beforeStatement(text, method instanceof BeginCarrier));
         if (text.mayChangeReadOnlyDefault()) {
             branch.dialect().watchReadOnlyDefault();
         }

@@ -4,6 +4,7 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.branch.KnownPools;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Trait;
 import io.github.concordattx.internal.localtx.SavepointTransaction.Kind;
@@ -96,7 +97,7 @@ public final class Session {
 
     /** Returns whether the next statement may share the round trip of the branch's begin. */
     public boolean mayMergeBegin() throws SQLException {
-        return !branch.hasBegun() && dialect.mayMergeBegin();
+        return !branch.hasBegun() && KnownPools.pipelinesStatements(connection);
     }
 
     public void opened(Statement statement) {

@@ -63,7 +63,8 @@ class BranchLifeTest {
         Branch branch = newBranch("missing");
         branch.connect(60_000, null);
         branch.begin(Isolation.DEFAULT, true);
-        assertThatThrownBy(() -> branch.dialect().beforeStatement(SqlText.of())).hasMessage("no such table");
+        assertThatThrownBy(() -> branch.dialect().beforeStatement(SqlText.of(), false))
+                .hasMessage("no such table");
 
         branch.rollback();
         assertThat(database.trips).contains("ROLLBACK");

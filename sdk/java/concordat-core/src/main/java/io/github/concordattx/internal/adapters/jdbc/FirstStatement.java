@@ -4,6 +4,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.BeginCarrier;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.localtx.Session;
+import java.lang.constant.Constable;
 import java.lang.reflect.Method;
 import java.math.BigDecimal;
 import java.sql.PreparedStatement;
@@ -14,6 +15,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
 
@@ -25,16 +27,8 @@ final class FirstStatement {
     /** Leaves room for the begin's parameters under the limit of every driver version. */
     private static final int MAX_PARAMETERS = 32_000;
 
-    private static final Set<Class<?>> IMMUTABLE = Set.of(
-            String.class,
-            Boolean.class,
-            Short.class,
-            Integer.class,
-            Long.class,
-            Float.class,
-            Double.class,
-            BigDecimal.class,
-            UUID.class);
+    private static final Set<String> RESULT_GETTERS =
+            Set.of("getResultSet", "getUpdateCount", "getLargeUpdateCount", "getMoreResults");
 
     private record Binding(Method setter, List<Object> args) {}
 
@@ -67,32 +61,13 @@ final class FirstStatement {
     }
 
     private Statement target(String method) throws SQLException {
-        Statement executed = substitute;
-        if (executed == null) {
-            return original;
-        }
-
-        switch (method) {
-            case "getResultSet",
-                    "getUpdateCount",
-                    "getLargeUpdateCount",
-                    "getMoreResults",
-                    "getMetaData",
-                    "getWarnings",
-                    "clearWarnings",
-                    "cancel" -> {
-                return executed;
-            }
-            case "closeOnCompletion" -> executed.closeOnCompletion();
-            default -> {}
-        }
-        if (executed.isClosed()) { // on completion
-            original.close();
-        }
         if (method.equals("close") || method.startsWith("execute")) {
             closeSubstitute();
         }
-        return original;
+
+        boolean isAboutExecution =
+                RESULT_GETTERS.contains(method) || method.endsWith("Warnings") || method.equals("cancel");
+        return isAboutExecution ? Objects.requireNonNullElse(substitute, original) : original;
     }
 
     private void closeSubstitute() throws SQLException {
@@ -105,45 +80,30 @@ final class FirstStatement {
     }
 
     private static boolean bindsImmutableValue(Method method, Object[] args) {
-        if (!method.getName().startsWith("set") || args.length < 2) {
-            return false;
-        }
+        boolean binds = method.getName().startsWith("set") && args.length >= 2;
+        return binds && Arrays.stream(args).allMatch(FirstStatement::isImmutable);
+    }
 
-        Object value = args[1];
-        boolean hasAtMostTypeCode = args.length == 2 || args[2] instanceof Integer;
-        return hasAtMostTypeCode
-                && (value == null
-                        || IMMUTABLE.contains(value.getClass())
-                        || value.getClass().getPackageName().equals("java.time"));
+    private static boolean isImmutable(Object value) {
+        return value == null
+                || value instanceof Constable // strings, boxed primitives and enums
+                || value instanceof BigDecimal
+                || value instanceof UUID
+                || value.getClass().getPackageName().equals("java.time");
     }
 
     /** Turns the call of an execute method without arguments into a {@link BeginCarrier}, if it qualifies. */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
-        if (!onlyBound || !isSingleAndFullyBound() || !resultFits(method, text) || !hasDefaultOptions()) {
-            return alone;
-        }
+        boolean qualifies = onlyBound && isSingleAndFullyBound() && onlyCounts(method, text) && hasDefaultOptions();
+        return qualifies ? new BeginCarrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
+    }
 
-        return new BeginCarrier<>() {
-            @Override
-            public Object call() throws SQLException {
-                return alone.call();
-            }
-
-            @Override
-            public PreparedStatement prepareAfter(String prefix, int prefixParameters) throws SQLException {
-                return prepareSubstitute(prefix, prefixParameters);
-            }
-
-            @Override
-            public Object result() throws SQLException {
-                return switch (method) {
-                    case "executeQuery" -> substitute.getResultSet();
-                    case "executeUpdate" -> substitute.getUpdateCount();
-                    case "executeLargeUpdate" -> substitute.getLargeUpdateCount();
-                    default -> substitute.getResultSet() != null;
-                };
-            }
+    private Object result(String method) throws SQLException {
+        return switch (method) {
+            case "executeUpdate" -> substitute.getUpdateCount();
+            case "executeLargeUpdate" -> substitute.getLargeUpdateCount();
+            default -> substitute.getResultSet() != null;
         };
     }
 
@@ -153,14 +113,10 @@ final class FirstStatement {
         return !sql.contains(";") && placeholders == bindings.size() && placeholders <= MAX_PARAMETERS;
     }
 
-    /** Only the original can raise the driver's error for rows that the method does not expect, or for their absence. */
-    private boolean resultFits(String method, SqlText text) {
-        String words = sql.toLowerCase(Locale.ROOT);
-        return switch (method) {
-            case "execute" -> text.has(SqlText.Form.QUERY) || text.onlyChangesRows();
-            case "executeQuery" -> text.has(SqlText.Form.QUERY) && !text.mayChangeRows() && !words.contains("into");
-            default -> text.onlyChangesRows() && !words.contains("returning");
-        };
+    /** A result set would tie the two statements together, as with closeOnCompletion. */
+    private boolean onlyCounts(String method, SqlText text) {
+        boolean mayReturnRows = sql.toLowerCase(Locale.ROOT).contains("returning");
+        return text.onlyChangesRows() && !mayReturnRows && !method.equals("executeQuery");
     }
 
     /** The driver's properties can set these two, which would also apply to the begin. */
