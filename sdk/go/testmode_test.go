@@ -67,7 +67,9 @@ func TestRoutesInTestMode(t *testing.T) {
 
 	handler := service.Middleware(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		status, _ := strconv.Atoi(req.URL.Path[1:])
-		if status != http.StatusNotFound {
+		if status == http.StatusGone {
+			must(t, AfterRollback(req.Context(), func(context.Context) {}))
+		} else if status != http.StatusNotFound {
 			play(req.Context(), db, "UPDATE")
 		}
 		w.WriteHeader(status)
@@ -97,6 +99,7 @@ func TestRoutesInTestMode(t *testing.T) {
 
 	declined := errors.New("declined")
 	mentions(t, post(nil, 409), "fail too")
+	mentions(t, post(nil, 410), "fail too")
 	equal(t, "error", post(declined, 200, 409), declined)
 	must(t, post(nil, 200, 404))
 	equal(t, "outside a transaction", send(background, "POST", 404), 404)

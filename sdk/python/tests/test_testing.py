@@ -161,7 +161,12 @@ def test_the_deadline_follows_a_frozen_clock(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_request_of_a_test_client_joins_the_run(engine: Engine, framework: str) -> None:
     def handle(status: int) -> Any:
         with engine.begin() as connection:
-            connection.execute(COUNT if status == 404 else INSERT)
+            connection.execute(INSERT if status in (200, 409) else COUNT)
+            if status == 410:
+                concordat.after_rollback(lambda: None)
+            elif status == 422:
+                concordat.after_commit(lambda: None)
+                connection.rollback()
         return ("", status) if framework == "flask" else fastapi.Response(status_code=status)
 
     routes: Any = {"POST /*": {"incoming": "require"}}
@@ -183,8 +188,9 @@ def test_a_request_of_a_test_client_joins_the_run(engine: Engine, framework: str
         if then_fail:
             raise KeyError
 
-    with pytest.raises(concordat.RollbackOnlyError, match="fail too"):
-        post(409)
+    for failure in (409, 410, 422):
+        with pytest.raises(concordat.RollbackOnlyError, match="fail too"):
+            post(failure)
     with pytest.raises(KeyError):
         post(200, 409, then_fail=True)
     post(200, 404)

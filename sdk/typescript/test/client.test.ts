@@ -49,7 +49,8 @@ test("in test mode, a request of a test client joins the run", async (t) => {
   const app = fastify();
   await app.register(plugin, { routes: { "POST /": { incoming: "require" } } });
   app.post<{ Body: { status: number } }>("/", async ({ body: { status } }, reply) => {
-    await pool.query(status === 404 ? "SELECT 1" : "UPDATE t");
+    if (status === 410) concordat.afterRollback(() => {});
+    else await pool.query(status === 404 ? "SELECT 1" : "UPDATE t");
     return reply.code(status).send(concordat.currentId());
   });
 
@@ -68,6 +69,7 @@ test("in test mode, a request of a test client joins the run", async (t) => {
   assert.match(refused.value.body, /does not declare/);
 
   await assert.rejects(post([409]), /fail too/);
+  await assert.rejects(post([410]), /fail too/);
   await assert.rejects(post([200, 409], new Error("declined")), { message: "declined" });
   await post([200, 404]);
   assert.equal((await app.inject({ method: "POST", url: "/", body: { status: 200 } })).statusCode, 200);

@@ -277,7 +277,7 @@ class RequestFromTest(IncomingRequest):
         run.storage[IncomingRequest] = self
 
     def _count_changes(self) -> int:
-        return self._request.state.write_statements + len(self._request.callbacks())
+        return self._request.state.write_statements + self._request.count_callbacks()
 
     @contextmanager
     def context(self) -> Iterator[None]:

@@ -180,6 +180,10 @@ class Request:
         ]
         return [callback for callback in marked if callback.on_rollback or not callback.undone]
 
+    def count_callbacks(self) -> int:
+        """Count also those that a local rollback has undone."""
+        return len(self._callbacks)
+
     def take_callbacks(self) -> list[PendingCallback]:
         """Remove the callbacks, so that each runs at most once."""
         callbacks, self._callbacks = self.callbacks(), []

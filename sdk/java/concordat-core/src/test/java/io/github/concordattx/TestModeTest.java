@@ -97,6 +97,22 @@ class TestModeTest {
         assertThat(join(Route.ACCEPT.withIncoming(Route.Incoming.REQUIRE))).isNull();
     }
 
+    @Test
+    void everyKindOfCallbackKeepsAFailedRequestFromCommitting() {
+        List<Runnable> handlers = List.of(
+                () -> Concordat.afterCommit(() -> {}),
+                () -> Concordat.afterRollback(() -> {}),
+                () -> Concordat.afterCompletion(outcome -> {}));
+        for (Runnable handler : handlers) {
+            assertThatThrownBy(() -> transaction.run(() -> {
+                        IncomingRequest request = join(Route.ACCEPT);
+                        request.run(handler::run);
+                        request.finish(410);
+                    }))
+                    .hasMessageContaining("fail too");
+        }
+    }
+
     private static IncomingRequest join(Route route) throws Service.Answered {
         return Service.builder().testMode(true).build().join(route, "POST", "/", name -> List.of());
     }

@@ -101,10 +101,9 @@ public final class Effects {
         return callbacks.stream().anyMatch(Callback::isWanted);
     }
 
-    synchronized int countCommitCallbacks() {
-        return (int) callbacks.stream()
-                .filter(callback -> callback.trigger == Trigger.COMMIT && callback.isWanted())
-                .count();
+    /** Includes those that a local rollback has undone. */
+    synchronized int countCallbacks() {
+        return callbacks.size();
     }
 
     public synchronized Map<String, String> payloads() {

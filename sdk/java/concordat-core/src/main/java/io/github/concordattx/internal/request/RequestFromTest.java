@@ -19,7 +19,7 @@ final class RequestFromTest implements Joined {
         int writes = request.branches.all().stream()
                 .mapToInt(Branch::writeStatements)
                 .sum();
-        return writes + request.effects.countCommitCallbacks();
+        return writes + request.effects.countCallbacks();
     }
 
     @Override
