@@ -234,6 +234,14 @@ var submitCases = []Case{
 		r = c.Script(Op("get").With("id", Unique(IDPrefix))).Fails("cluster")
 		c.Check(r.Error.Code == "NOT_FOUND", "%v", r.Message)
 	}},
+	{Name: "cluster/advice: a run adds a payload, and submits only what may commit alone", Once: true, Run: func(c *C) {
+		k := counter(Unique("key"))
+		c.Transaction(Op("submit", k.add())).Fails(Any, "Submit inside a run")
+		c.Transaction(k.add()).OK()
+		k.is(c, "1")
+		c.Transaction(Outside(Op("submit", k.add())), Fail(500)).Fails("other", "failed on purpose")
+		k.is(c, "2")
+	}},
 	{Name: "cluster/Submit returns the results, also those that are not JSON", Once: true, Run: func(c *C) {
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message {
 			return c.ToNode(request).With("branches", []map[string]any{

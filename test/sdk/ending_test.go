@@ -78,6 +78,17 @@ var afterCommitCases = []Case{
 	}},
 	{Name: "L7/a service without a database cannot have a callback", Layer: ProtocolRule, Run: func(c *C) {
 		c.Serve(Try(AfterCommit(c.Never("the callback runs")))).Answers(500, "failed rollback-only")
+
+		// The remedies are to use a database, to move the callback to the caller, or to run it at once.
+		inService, inCaller := c.Event("the service's callback has run"), c.Event("the caller's callback has run")
+		c.Transaction(c.Call(c.Row("a").Read(), AfterCommit(c.Then(inService.Set)))).OK()
+		inService.Wait()
+		c.Transaction(c.Call(), AfterCommit(c.Then(inCaller.Set))).OK()
+		inCaller.Wait()
+
+		x := c.Row("a")
+		c.Transaction(c.Call(Outside(x.Add(1))), Fail(500)).Fails("other", "failed on purpose")
+		x.Is(101)
 	}},
 	{Name: "L7/a graceful stop waits for a callback whose outcome is open", Once: true, Run: func(c *C) {
 		x, service, ran := c.Row("a"), c.StartApp(c.Pools), c.Event("the callback has run")

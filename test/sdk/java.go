@@ -312,6 +312,12 @@ var javaCases = []Case{
 		r := c.NewRun().Post("/async").Answers(500, "failed rollback-only")
 		c.Check(strings.Contains(string(r.Body), "its other thread may have committed alone"), "%v", r.Message)
 		c.Post("/async", nil).OK()
+
+		x := c.Row("a")
+		onHandlersThread := Call(fmt.Sprint(c.App.URL, "/add?end=return&row=", x.ID))
+		c.Transaction(onHandlersThread, Fail(500)).Fails("other", "failed on purpose")
+		c.Transaction(onHandlersThread).OK()
+		x.Is(101)
 	}},
 	{Name: "Spring/an event listener waits for the decision", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")

@@ -123,6 +123,15 @@ var javaRPCCases = []Case{
 	{Name: "RPC/an asynchronous response fails with advice", Only: withRPC, Thorough: true, Run: func(c *C) {
 		late := map[bool]string{true: "Late", false: "late"}[strings.HasSuffix(c.Variant, "grpc")]
 		c.Transaction(Try(rpcTo(c, c.App)(c.Row("a").Add(1)).With("how", late))).Fails("rollback-only", "asynchronous", "may have committed alone", "before the method returns")
+
+		x := c.Row("a")
+		inTime := rpcTo(c, c.App)(x.Add(1))
+		if !strings.HasSuffix(c.Variant, "grpc") {
+			inTime = inTime.With("how", "future") // It returns CompletableFuture.completedFuture.
+		}
+		c.Transaction(inTime, Fail(500)).Fails("other", "failed on purpose")
+		c.Transaction(inTime).OK()
+		x.Is(101)
 	}},
 
 	{Name: "Dubbo/a call that failover repeats after a timeout is applied once", Only: withDubbo, Thorough: true, Run: func(c *C) {

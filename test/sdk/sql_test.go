@@ -124,6 +124,12 @@ var sqlCases = []Case{
 			x, y := c.Rows()
 			c.Request(y.Add(1), x.Add(1), Exec("a", statement)).Fails(Any, word)
 		}
+
+		// The advice is to use an ordinary table or cursor.
+		table := Unique("t")
+		c.A.Define(c, "CREATE TABLE "+table+" (n int)")
+		c.Request(Exec("a", "INSERT INTO "+table+" VALUES (7)"), Exec("a", "DECLARE c CURSOR FOR SELECT 1")).OK()
+		c.Eventually("the row is committed", func() bool { return len(c.A.Column(c, "SELECT n FROM "+table)) == 1 })
 	}},
 	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {

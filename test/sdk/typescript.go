@@ -59,7 +59,8 @@ func buildTypeScript(dir string) ([]string, error) {
 //
 //	unwrapped  runs "sql" through a Knex instance with a pool of its own
 //	special    with callbacks, streams the rows of "sql". With Prisma, reads "row" outside the run, and in the same tick
-//	           reads it inside, or runs "sql" and adds 1 in the array form of $transaction
+//	           reads it inside, or runs "sql" and adds 1 in the array form of $transaction. With mysql2, runs "sql"
+//	           after changeUser()
 //
 // TEST_MODE turns on the library's test mode with a forced retry, and TYPEORM_SUBSCRIBER that ORM's hooks for after_commit and after_rollback.
 var typeScriptCases = []Case{
@@ -83,6 +84,14 @@ var typeScriptCases = []Case{
 		x := c.Row("a")
 		c.Transaction(x.Add(1), Op("special").With("db", "a").With("sql", x.Select()+" UNION ALL SELECT 7"), x.Add(1)).OK("101,7")
 		x.Is(102)
+	}},
+	{Name: "TypeScript/changeUser of mysql2 is refused with advice, which works", Only: "promises+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+		x := c.Row("a")
+		changeUser := Op("special").With("db", "a").With("sql", x.Update(1))
+		c.Transaction(changeUser).Fails(Any, "use execute()", "commit alone")
+		c.Transaction(x.Add(2)).OK() // It uses execute().
+		c.Transaction(Outside(changeUser), Fail(500)).Fails("other", "failed on purpose")
+		x.Is(103)
 	}},
 	{Name: "TypeScript/Prisma keeps the reads of one tick apart", Only: "prisma+*", On: []Engine{Postgres}, Run: func(c *C) {
 		x := c.Row("a")

@@ -410,14 +410,24 @@ test("a run neither reads nor fills the query cache of TypeORM", async (t) => {
   assert.deepEqual([await call({}), use.mock.callCount()], [[200, null, "[]"], 2]);
 });
 
-test("a cursor is refused with advice", async (t) => {
-  const { pool } = database();
+test("a cursor is refused with advice, which works", async (t) => {
+  const { pool, log } = database();
+  const page = "SELECT n FROM t ORDER BY n LIMIT 100";
   const call = await serve(t, async (_req, res) => {
+    await concordat.outside(async () => {
+      const client = await pool.connect();
+      client.query(new pg.Query("SELECT 1"));
+      client.release();
+    });
+
     const client = await pool.connect();
-    assert.throws(() => client.query(new pg.Query("SELECT 1")), /read in pages/);
+    assert.throws(() => client.query(new pg.Query("SELECT 2")), /read in pages/);
+    await client.query(page);
     res.end();
   });
-  assert.deepEqual(await call(), [200, "none", ""]);
+
+  assert.equal((await call())[0], 200);
+  assert.match(log.join(), new RegExp(`^SELECT 1,.*begin_branch.*${page}`, "s"));
 });
 
 test("an error handler replaces what was held", async (t) => {

@@ -156,7 +156,16 @@ const promises: Open = async (config, options) => {
     const connection = await pool.getConnection();
     return { send: on(connection), release: () => connection.release() };
   };
-  return { db: byHand(false, on(pool), take), ...common(core) };
+  const special = async (sql: string) => {
+    const connection = await pool.getConnection();
+    try {
+      await connection.changeUser({});
+      await connection.query(sql);
+    } finally {
+      connection.release();
+    }
+  };
+  return { db: byHand(false, on(pool), take), ...common(core), special };
 };
 
 /** Starts each statement in the callback of another, which must have the context of its own request. */

@@ -126,6 +126,38 @@ class TestModeTest {
     }
 
     @Test
+    void anotherUserNeedsAPoolUnlessItsWorkMayCommitAlone() throws SQLException {
+        execute("CREATE USER clerk PASSWORD 'secret' ADMIN");
+        Action<SQLException> withCredentials = () -> {
+            try (Connection connection = source.getConnection("clerk", "secret")) {
+                Dialect.run(connection, "INSERT INTO t VALUES (1)");
+            }
+        };
+        assertThatThrownBy(() -> transaction.run(withCredentials)).hasMessageContaining("give that user a pool");
+
+        JdbcDataSource pool = new JdbcDataSource();
+        pool.setURL(h2.getURL());
+        pool.setUser("clerk");
+        pool.setPassword("secret");
+        DataSource clerks = ConcordatDataSource.ofAnyDatabase(pool);
+        Action<SQLException> withPool = () -> {
+            try (Connection connection = clerks.getConnection();
+                    Statement statement = connection.createStatement()) {
+                statement.execute("INSERT INTO t VALUES (2)");
+            }
+        };
+
+        transaction.run(withPool);
+        assertThatThrownBy(() -> transaction.run(() -> {
+                    withPool.run();
+                    Concordat.outside(withCredentials);
+                    throw new IllegalStateException("declined");
+                }))
+                .hasMessage("declined");
+        assertThat(rows()).containsExactlyInAnyOrder("1", "2");
+    }
+
+    @Test
     void aFailedRunLeavesNothing() throws SQLException {
         assertThatThrownBy(() -> transaction.run(() -> {
                     execute("INSERT INTO t VALUES (1)");
