@@ -1,5 +1,3 @@
-//go:build !twophasesonly
-
 package main
 
 import (

@@ -28,6 +28,10 @@ const (
 // no-op participants. The other libraries are built from its source.
 type tree struct{ name, concordat, bench, source string }
 
+// importsBeforeInternal is a Perl program that adapts the imports to a base without the directory internal/.
+const importsBeforeInternal = `s#("\S+)/internal/localcluster"#localcluster $1/cmd/concordat/local"#;
+	s#concordat/internal/localcluster#concordat/cmd/concordat/local#; s#concordat/internal/#concordat/rpc/#`
+
 // buildBase builds the program of a commit, and this benchmark and its test support with that commit's packages.
 func buildBase(ctx context.Context, base, dir string) tree {
 	in := func(dir string) tree {
@@ -43,9 +47,9 @@ func buildBase(ctx context.Context, base, dir string) tree {
 		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go' --exclude test/bench/spring --exclude test/support
 		cp -R test/support "$2/source/test"
 		find test/bench -name target -prune -o -type f ! -name 'go.*' -print | xargs cp --parents -t "$2/source"
-		grep -q WithOnePhaseCommit "$2"/source/sdk/go/*.go && tags= || tags=twophasesonly
+		test -d "$2/source/internal" || find "$2"/source/test/{bench,support} -name '*.go' | xargs perl -pi -e "$3"
 		go build -C "$2/source" -o "$2/concordat" ./cmd/concordat
-		go build -C "$2/source/test/bench" -tags "$tags" -o "$2/bench" .`, "-", base, dir))
+		go build -C "$2/source/test/bench" -o "$2/bench" .`, "-", base, dir, importsBeforeInternal))
 	return in(dir)
 }
 
