@@ -71,6 +71,9 @@ func (d *description) input(req *http.Request, body string) (*openapi3filter.Req
 		}
 		req = req.Clone(context.Background())
 		req.Body = io.NopCloser(strings.NewReader(body))
+		if body == "" { // The gateway takes that for an omitted body, but the validator only without a content type.
+			req.Header.Del("Content-Type")
+		}
 		options := &openapi3filter.Options{AuthenticationFunc: openapi3filter.NoopAuthenticationFunc} // see test/security
 		return &openapi3filter.RequestValidationInput{Request: req, Options: options, PathParams: values, Route: &routers.Route{
 			Spec: d.T, Path: path, PathItem: item, Method: req.Method, Operation: item.GetOperation(req.Method),
