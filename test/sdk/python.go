@@ -61,7 +61,7 @@ func buildPython(dir string) ([]string, error) {
 	for _, command := range [][]string{
 		{"make", ".venv/installed"},
 		{uv, "build", "--wheel", "--python", ".venv", "--out-dir", dist},
-		{uv, "pip", "install", "--python", ".venv", "--target", packages, "--no-index", "--no-cache", "--find-links", dist, "concordat"},
+		{uv, "pip", "install", "--python", ".venv", "--target", packages, "--no-index", "--no-cache", "--find-links", dist, "concordat-tx"},
 	} {
 		if err := Command(library, command[0], command[1:]...); err != nil {
 			return nil, err
