@@ -9,7 +9,6 @@ import sys
 import textwrap
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +22,6 @@ import concordat
 import concordat.testing
 from concordat._internal import workers
 from concordat._internal.adapters.dbapi import Connection
-from concordat._internal.branch.concurrently import MAX_REQUESTS_FOR_WORKERS
 from concordat._internal.branch.driver import Lease
 from concordat._internal.cluster.client import Cluster
 from concordat._internal.cluster.nodes import Json
@@ -160,24 +158,6 @@ def test_without_a_free_worker_the_request_does_the_work() -> None:
 
     assert a.events == b.events == COMMITTED
     assert set(b.threads.values()) == {threading.get_ident()}
-
-
-def test_a_busy_process_uses_no_further_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    barrier = threading.Barrier(MAX_REQUESTS_FOR_WORKERS + 1, timeout=PATIENCE)
-
-    def prepare_slowly() -> None:
-        slow = Ledger()
-        slow.during[PREPARE] = lambda: (barrier.wait(), barrier.wait())
-        write(slow, Ledger())
-
-    with ThreadPoolExecutor() as threads:
-        others = [threads.submit(client.run, prepare_slowly) for _ in range(MAX_REQUESTS_FOR_WORKERS)]
-        barrier.wait()
-        with monkeypatch.context() as patch:
-            patch.setattr(workers, "offer", raising(AssertionError()))
-            client.run(lambda: write(Ledger(), Ledger()))
-        barrier.wait()
-    assert not any(other.exception() for other in others)
 
 
 def test_the_request_also_does_the_work_if_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:

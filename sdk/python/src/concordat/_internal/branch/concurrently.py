@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import cast
@@ -14,10 +12,6 @@ from ..runtime import Runtime
 from .branch import Branch
 
 BranchStep = Callable[[Branch], None]
-
-# With more requests in a step at once, threads tend to compete for the GIL, and workers would lower the throughput.
-# Requests that queue for a hot row arrive one at a time, and still get workers.
-MAX_REQUESTS_FOR_WORKERS = 2
 
 
 async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: BranchStep) -> None:
@@ -42,29 +36,17 @@ async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: B
 
 def _share_with_workers(jobs: list[_Job]) -> None:
     """This thread starts with the first job, and the free workers with the last."""
-    requests = _requests_in_step(os.getpid())
     try:
-        requests.add(jobs[0])
-        if len(requests) <= MAX_REQUESTS_FOR_WORKERS:
-            for job in reversed(jobs[1:]):
-                workers.offer(job.run_unless_busy)
-
+        for job in reversed(jobs[1:]):
+            workers.offer(job.run_unless_busy)
         for job in jobs:
             job.run()
     except BaseException:  # from a signal handler, or a timeout of gevent
         for job in jobs:
             job.run()
         raise
-    finally:
-        requests.discard(jobs[0])
 
     _raise_first([job.error for job in jobs])
-
-
-@functools.cache
-def _requests_in_step(process: int) -> set[_Job]:
-    """Return the first job of each. A forked process must not count those of its parent."""
-    return set()
 
 
 def _raise_first(errors: Iterable[BaseException | None]) -> None:
