@@ -183,6 +183,7 @@ func TestVersion(t *testing.T) {
 		"sdk/python/pyproject.toml": `version = "1.2.3"`, "sdk/typescript/package.json": `"version": "1.2.3"`,
 		"sdk/java/pom.xml": "<version>1.2.3</version>", "sdk/java/core/pom.xml": "<version>1.2.3</version>",
 		"sdk/go/grpc/go.mod": "require example/sdk/go v1.2.3", "CHANGELOG.md": "## [1.2.3]",
+		"sdk/typescript/src/support/globals.ts": `VERSION = "1.2.3"`, "deploy/helm/Chart.yaml": "version: 1.2.3",
 	}
 	type trial struct{ outdated, then, want string }
 	trials := []trial{
