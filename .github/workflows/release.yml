@@ -10,6 +10,9 @@ on:
 permissions:
   contents: read
 
+env:
+  MAVEN_PUBLISHER: https://central.sonatype.com/api/v1/publisher
+
 jobs:
   # This job runs the build tools of four languages, so it gets no secrets.
   build:
@@ -61,17 +64,43 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
+    outputs:
+      deployment: ${{ steps.upload.outputs.deployment }}
     steps:
       - uses: actions/download-artifact@v5
         with: { name: release }
-      - run: |
+      - id: upload
+        shell: bash # with pipefail
+        run: |
           curl --fail-with-body --header "Authorization: Bearer $TOKEN" --form "bundle=@concordat-maven-${GITHUB_REF_NAME#v}.zip" \
-            'https://central.sonatype.com/api/v1/publisher/upload?publishingType=AUTOMATIC'
+            "$MAVEN_PUBLISHER/upload?publishingType=AUTOMATIC" | tee deployment
+          echo "deployment=$(cat deployment)" >>"$GITHUB_OUTPUT"
         env:
           TOKEN: ${{ secrets.MAVEN_CENTRAL_TOKEN }}
 
+  # Maven Central has the strictest requirements, and checks them only after the upload. The other uploads wait for
+  # the result, so that a rejected bundle does not use up the version number.
+  maven-validation:
+    needs: maven-central
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    environment: release
+    steps:
+      - run: |
+          while sleep 10; do
+            status=$(curl --fail --retry 3 --request POST --header "Authorization: Bearer $TOKEN" "$MAVEN_PUBLISHER/status?id=$DEPLOYMENT")
+            echo "$status"
+            case $(jq -r .deploymentState <<<"$status") in
+              PUBLISHING | PUBLISHED) exit 0 ;;
+              FAILED) exit 1 ;;
+            esac
+          done
+        env:
+          DEPLOYMENT: ${{ needs.maven-central.outputs.deployment }}
+          TOKEN: ${{ secrets.MAVEN_CENTRAL_TOKEN }}
+
   pypi:
-    needs: sign
+    needs: maven-validation
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
@@ -84,7 +113,7 @@ jobs:
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   npm:
-    needs: sign
+    needs: maven-validation
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
@@ -104,7 +133,7 @@ jobs:
           TOKEN: ${{ secrets.NPM_TOKEN }}
 
   image-and-chart:
-    needs: sign
+    needs: maven-validation
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:
@@ -122,7 +151,7 @@ jobs:
           TOKEN: ${{ github.token }}
 
   go-tags-and-files:
-    needs: sign
+    needs: maven-validation
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:
@@ -139,7 +168,7 @@ jobs:
           GH_TOKEN: ${{ github.token }}
 
   site:
-    needs: sign
+    needs: maven-validation
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: github-pages
