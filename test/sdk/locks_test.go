@@ -73,7 +73,7 @@ func slowStatement(c *C) (statement Step, runs func()) {
 // slowText fills in a unique word, by which runs finds the statement.
 func slowText(c *C, postgres, mysql string) (text string, runs func()) {
 	text = fmt.Sprintf(c.Dialect(postgres, mysql), Unique("slow"))
-	list := c.Dialect("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query = $q$%s$q$", `SELECT id FROM information_schema.processlist WHERE info = "%s"`)
+	list := c.Dialect("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query = $q$%s$q$", `SELECT id FROM information_schema.processlist WHERE info LIKE "%%%s"`)
 	return text, func() {
 		c.Eventually("the slow statement runs", func() bool { return len(c.A.Column(c, fmt.Sprintf(list, text))) > 0 })
 	}

@@ -129,8 +129,9 @@ func (r *Row) Awaited(n int64) {
 func (r *Row) isAwaited(n int64) bool { return r.db.isWaiting(r.c, r.Update(n)) }
 
 // isWaiting reports whether a statement waits for a lock. MariaDB and MySQL only tell that it is in progress.
+// MySQL Connector/J precedes it with a comment if an earlier case has set the connection's client info.
 func (d *Database) isWaiting(c *C, statement string) bool {
 	query := c.Dialect("SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND strpos(query, '%s') > 0 AND pid <> pg_backend_pid()",
-		"SELECT id FROM information_schema.processlist WHERE info = '%s'")
+		"SELECT id FROM information_schema.processlist WHERE info LIKE '%%%s'")
 	return len(d.Column(c, fmt.Sprintf(query, statement))) > 0
 }
