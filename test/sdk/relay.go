@@ -22,7 +22,9 @@ func lossyRelay(c *C, target int, losesAnswer func(request []byte) bool) (port i
 
 // switchingRelay is a lossyRelay that asks for the target of each new connection.
 func switchingRelay(c *C, target func() int, losesAnswer func(request []byte) bool) (port int, cutOff func()) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	// The port stays reserved after cutOff. If an HTTP server took it, a MySQL client would wait forever for its greeting.
+	port = freePort(c)
+	l, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", port))
 	c.Must(err)
 	ctx, cancel := context.WithCancel(context.Background())
 	cutOff = func() { l.Close(); cancel() }
@@ -54,7 +56,7 @@ func switchingRelay(c *C, target func() int, losesAnswer func(request []byte) bo
 			})
 		}
 	}()
-	return l.Addr().(*net.TCPAddr).Port, cutOff
+	return port, cutOff
 }
 
 // losesNextCommit returns pools in which "b" passes a relay. After the step arm, that loses the answer to the next commit.
