@@ -351,12 +351,7 @@ func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) 
 		committed, err := m.readMarkers(ctx, m.control, among(batch))
 		if err == nil && len(committed) > 0 {
 			statement := "DELETE " + table + byKey(table, slices.Collect(maps.Keys(committed))) + " ON branch = wanted"
-			err = m.write(ctx, func(tx *sql.Tx) error {
-				if err := m.checkWatermark(ctx, tx); err != nil {
-					return err
-				}
-				return execOn(ctx, tx, statement)
-			})
+			err = m.deleteEvidence(ctx, func(tx *sql.Tx) error { return execOn(ctx, tx, statement) })
 		}
 		if err != nil {
 			return wrap("delete markers", err)

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
@@ -94,13 +95,37 @@ func (m *manager) Use(instance string) {
 // RequireWatermark implements sqldb.FailoverDatabase.
 func (m *manager) RequireWatermark(watermark uint64) { m.target.RequireWatermark(watermark) }
 
-// checkWatermark returns an error unless the evidence of commits may be deleted in tx.
-func (m *manager) checkWatermark(ctx context.Context, tx *sql.Tx) error {
-	var watermark uint64
-	if err := tx.QueryRowContext(ctx, "SELECT watermark FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&watermark); err != nil {
+var errEvidenceAwaitsAdmission = participant.Transient(errors.New("the server is not admitted yet, so it keeps the evidence of its commits"))
+
+// deleteEvidence is write for a transaction that deletes markers or entries. It fails while they must stay (F1).
+//
+// A server that awaits its admission may be a replica that has yet to apply its relay log. That log deletes the same
+// rows, and replication would stop at a missing one, before the commits that the cluster is waiting for.
+func (m *manager) deleteEvidence(ctx context.Context, deletion func(tx *sql.Tx) error) error {
+	c, err := m.control.Conn(ctx)
+	if err != nil {
 		return err
 	}
-	return m.target.CheckWatermark(watermark)
+	defer c.Close()
+	instance := rawConn(c).instance
+
+	checkAndDelete := func(tx *sql.Tx) error {
+		var admitted string
+		var watermark uint64
+		err := tx.QueryRowContext(ctx, "SELECT instance, watermark FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&admitted, &watermark)
+		if err != nil {
+			return err
+		}
+
+		if namesPredecessor := admitted != "" && admitted != instance; namesPredecessor {
+			return errEvidenceAwaitsAdmission
+		}
+		if err := m.target.CheckWatermark(watermark); err != nil {
+			return err
+		}
+		return deletion(tx)
+	}
+	return m.options.writeHook(func() error { return transact(ctx, c, sql.LevelDefault, checkAndDelete) })
 }
 
 // ListInstances implements sqldb.FailoverDatabase.

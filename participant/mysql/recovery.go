@@ -136,13 +136,12 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 		return wrap("forget", err)
 	}
 	prepared := sqlbranch.ByID(maps.Keys(list))
-	err = m.write(ctx, func(tx *sql.Tx) error {
-		if len(refs) > 0 {
-			if err := m.checkWatermark(ctx, tx); err != nil {
-				return err
-			}
-		}
 
+	write := m.deleteEvidence
+	if onlyRaisesFloor := len(refs) == 0; onlyRaisesFloor {
+		write = m.write
+	}
+	err = write(ctx, func(tx *sql.Tx) error {
 		idle := slices.DeleteFunc(slices.Sorted(maps.Keys(byID)), func(id string) bool { return len(prepared[id]) > 0 })
 		for ids := range slices.Chunk(idle, maxKeys) {
 			if err := m.deleteEntries(ctx, tx, ids, floor, byID); err != nil {

@@ -436,6 +436,37 @@ func TestEvidenceStaysBelowTheWatermark(t *testing.T) {
 	})
 }
 
+// A promoted replica's relay log may delete the same rows, and replication would stop if they were gone.
+func TestEvidenceStaysUntilTheAdmission(t *testing.T) {
+	withAgent(t, func(d *database, a agent) {
+		if d.isPostgres { // it applies no more of its predecessor's log once it is writable
+			return
+		}
+		marked, finished := d.prepare(), d.submit(a)
+		d.wantSettlement(a, commitOf(marked), resource.Done)
+		branchtest.MustSettleSoon(d, a.Commit, finished, done)
+		deletions := []func(agent) error{
+			func(a agent) error { return a.DeleteMarkers(d.Context(), []receipt.Branch{marked}) },
+			func(a agent) error { return a.Forget(d.Context(), newWork().Attempt, []resource.Ref{finished.Ref}) },
+		}
+		const evidence = "SELECT (SELECT count(*) FROM $.marker) + (SELECT count(*) FROM $.entry)"
+
+		d.do(d.root, "UPDATE $.participant SET instance = 'predecessor'")
+		restarted := d.openWithWork("")
+		for _, deletion := range deletions {
+			branchtest.MustBeTransient(d, deletion(a), "not admitted")
+			branchtest.MustBeTransient(d, deletion(restarted), "not admitted")
+		}
+		d.want(d.root, evidence, "2")
+
+		branchtest.Admit(d, a, branchtest.Binding)
+		for _, deletion := range deletions {
+			must(d, deletion(a))
+		}
+		d.want(d.root, evidence, "0")
+	})
+}
+
 func TestFindApplications(t *testing.T) {
 	withAgent(t, func(d *database, a agent) {
 		prepared, committed, aborted, otherPrepared, otherCommitted := d.prepare(), d.prepare(), d.prepare(), d.prepare(), d.prepare()

@@ -87,7 +87,7 @@ var durables = []durable{
 		[]place{{"participant/internal/store/meta.go", `return s.bind(`}}},
 	{"participant.forget.write", "finished branches are dropped and the floor is raised", "they are dropped later", "a late Prepare of them is below the floor", []place{
 		{"participant/internal/store/journal.go", `return s.bind(`},
-		{"participant/mysql/recovery.go", `err = m.write(`},
+		{"participant/mysql/recovery.go", `err = write(`},
 		{"participant/postgres/journal.go", `err := s.options.writeHook(`},
 	}},
 	{"participant.name.write", "the store records a new participant name", "the store has its former name, if any; the write is repeated", "the store has the new name",
@@ -102,8 +102,7 @@ var durables = []durable{
 			{"participant/postgres/application.go", `err = s.options.writeHook(`},
 		}},
 	{"agent.markers.write", "the markers of finished runs are deleted", "they are deleted later", "the leader needs none of them", []place{
-		{"participant/mysql/application.go", `err = m.write(ctx, func(tx *sql.Tx) error {
-				if err := m.checkWatermark(`},
+		{"participant/mysql/application.go", `err = m.deleteEvidence(`},
 		{"participant/postgres/application.go", `return wrap("delete markers", s.options.writeHook(`},
 	}},
 	{"agent.owner.write", "a fence is recorded, with the owner that applications put into the names of their branches",
