@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -25,15 +26,32 @@ type countingDB struct {
 	connections atomic.Int64
 
 	failsPrepare, failsCommit, failsPing atomic.Bool
+
+	connectsSlowly atomic.Bool // a new connection takes slowConnection
+	hangsOnOpen    atomic.Bool // ListInstances gets no answer on an open connection
 }
+
+// slowConnection is well within the leader's timeout, but a server that needs so long is overloaded.
+const slowConnection = time.Second
 
 var errInjected = errors.New("the test has made this call fail")
 
 func (db *countingDB) ListInstances(ctx context.Context, req *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
-	if req.GetReconnect() {
-		db.connections.Add(1)
+	if !req.GetReconnect() {
+		if db.hangsOnOpen.Load() {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+		return db.DB.ListInstances(ctx, req)
 	}
-	return db.DB.ListInstances(ctx, req)
+
+	db.connections.Add(1)
+	resp, err := db.DB.ListInstances(ctx, req)
+	if err == nil && db.connectsSlowly.Load() {
+		resp.TookMs = uint32(slowConnection.Milliseconds())
+		err = retry.Sleep(ctx, slowConnection)
+	}
+	return resp, err
 }
 
 func (db *countingDB) Prepare(ctx context.Context, w resource.Work) (resource.Vote, error) {
@@ -136,6 +154,63 @@ func TestRateOfNewConnections(t *testing.T) {
 				t.Logf("%d new connections in a minute", n)
 				if n < test.least || n > test.most {
 					t.Errorf("want %d to %d", test.least, test.most)
+				}
+			})
+		})
+	}
+}
+
+// Each symptom of overload is also a sign of a failover. If each cost a connection, the databases of one server would
+// together keep it overloaded after the cause has gone.
+func TestOverloadedServerGetsFewConnections(t *testing.T) {
+	for name, symptom := range map[string]func(*reconnectEnv){
+		"runs fail":        (*reconnectEnv).releaseFailedRun,
+		"pings fail":       func(env *reconnectEnv) { env.db.failsPing.Store(true) },
+		"queries time out": func(env *reconnectEnv) { env.db.hangsOnOpen.Store(true) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			inVirtualTime(t, func(t *testing.T) {
+				env := newReconnectEnv(t)
+				env.db.connectsSlowly.Store(true)
+				before, start := env.db.connections.Load(), time.Now()
+				env.repeatUntil(func() { symptom(env) }, func() bool { return time.Since(start) >= time.Minute })
+
+				if n := env.db.connections.Load() - before; n < 4 || n > 8 {
+					t.Errorf("%d new connections in a minute, want 4 to 8", n)
+				}
+			})
+		})
+	}
+}
+
+// The failover comes at the worst moment, when the backoff has just begun.
+func TestFailoverOfAnOverloadedServer(t *testing.T) {
+	for name, test := range map[string]struct {
+		hangs bool
+		limit time.Duration
+	}{
+		"it crashes": {false, time.Second},
+		"it hangs":   {true, 10*slowConnection + 2*time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			inVirtualTime(t, func(t *testing.T) {
+				env := newReconnectEnv(t)
+				env.db.connectsSlowly.Store(true)
+				env.awaitConnection(doNothing)
+				elapse(slowConnection + atOnce)
+
+				promoted := env.db.Copy(0)
+				instance, _ := promoted.Instance()
+				env.db.connectsSlowly.Store(false)
+				env.db.hangsOnOpen.Store(test.hangs)
+				env.db.Redirect(promoted)
+				env.db.Stop()
+
+				took := env.repeatUntil(doNothing, func() bool { return env.info("ledger").GetDatabase().GetInstance() == instance })
+				if took > test.limit+atOnce {
+					t.Errorf("the new epoch has begun after %s, want at most %s", took, test.limit)
 				}
 			})
 		})

@@ -18,6 +18,9 @@ const (
 	reconnectEvery = 5 * time.Second
 	reconnectPause = time.Second
 
+	// backoffFactor is the length of the backoff after a new connection, as a multiple of the time that it has taken.
+	backoffFactor = 10
+
 	// A survey costs each agent a new connection. Without a sign of a problem it is due after surveyEvery, and while the
 	// agents disagree after surveyAgainEvery.
 	surveyEvery      = 30 * time.Second
@@ -34,15 +37,25 @@ func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailur
 
 	// An open connection shows whether the server still works.
 	var current *sighting
+	start := w.State.Now()
 	if d.Admitted() && inUse != "" {
 		current = w.lookAt(ctx, inUse, d.Instance, false)
 	}
-	inOrder := current != nil && w.State.Now() < w.nextSurvey && !w.hasNewAgent.Load()
+	now := w.State.Now()
+	surveyDue := now >= w.nextSurvey || w.hasNewAgent.Load()
+	inOrder := current != nil && !surveyDue
+
+	// An overloaded server causes timeouts and failures, and new connections would keep it overloaded.
+	// A server that has crashed or was demoted fails the look at once, so the backoff does not delay its failover.
+	failedAtOnce := current == nil && now-start < lookTimeout/2
+	backingOff := now < time.Duration(w.backoffUntil.Load())
+	if backingOff && !surveyDue && !failedAtOnce {
+		return current
+	}
 
 	// Only a new connection shows where the address leads by now. It costs the server far more, so most rounds make none.
-	sinceReconnect := w.State.Now() - time.Duration(w.reconnectedAt.Load())
-	sinceReconnect -= w.timeouts.slowness() // a slow server causes failures, and must not get more connections for that
-	reconnectDue := afterFailure && sinceReconnect >= 0 || w.client.Busy() && sinceReconnect >= reconnectEvery
+	sinceReconnect := now - time.Duration(w.reconnectedAt.Load())
+	reconnectDue := afterFailure || w.client.Busy() && sinceReconnect >= reconnectEvery
 	if inOrder && !reconnectDue {
 		return current
 	}
@@ -55,6 +68,12 @@ func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailur
 		return chosen
 	}
 	return current // its server may only refuse new connections
+}
+
+// backOff delays the next new connection, after one that has succeeded in the given time. Many databases may share a server,
+// and their watchers know nothing of each other. But that time grows with the load of all, so all of them slow down.
+func (w *watcher) backOff(took time.Duration) {
+	w.backoffUntil.Store(int64(w.State.Now() + min(backoffFactor*took, surveyEvery)))
 }
 
 // choose picks the server to use: it follows a failover, but never leaves a working primary for a copy (F3).

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
@@ -55,6 +56,9 @@ func (w *watcher) listInstances(ctx context.Context, address string, req *pb.Lis
 		return err
 	})
 	observe(resp)
+	if connected := req.GetReconnect() && resp.GetTookMs() > 0; connected {
+		w.backOff(time.Duration(resp.GetTookMs()) * time.Millisecond)
+	}
 
 	malformed := func(i *pb.Instance) bool {
 		return len(i.GetName()) > fsm.MaxInstanceBytes || !instanceName.MatchString(i.GetName())

@@ -35,11 +35,6 @@ func (t *databaseTimeouts) forListInstances(req *pb.ListInstancesRequest) (time.
 	}
 }
 
-// slowness returns by how much a slow server has raised the limit of a new connection.
-func (t *databaseTimeouts) slowness() time.Duration {
-	return t.survey.Get(surveyTimeout) - surveyTimeout
-}
-
 // observeSuccess adapts a limit to the time of a success, or does nothing if that is 0. It at most doubles the limit,
 // because one long wait, as for a server that has stood still, says little about the next.
 func observeSuccess(timeout *retry.Timeout, limit, took time.Duration) {

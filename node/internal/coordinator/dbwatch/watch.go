@@ -61,6 +61,7 @@ type watcher struct {
 	witnesses     []string      // the agents that have last reached the current instance; nil until this leader has seen any
 
 	reconnectedAt atomic.Int64 // State.Now after a round has last asked for a new connection
+	backoffUntil  atomic.Int64 // in State.Now; see backOff
 	hasNewAgent   atomic.Bool  // an agent has registered since the last survey, and its address may lead anywhere
 
 	ambiguity atomic.Pointer[pb.Alert] // the alert ambiguous_primary, or nil
@@ -112,7 +113,7 @@ func (w *watcher) run(ctx context.Context) {
 	}
 }
 
-// awaitRound waits for pause, or until ctx ends. A failure shortens the wait as far as reconnectPause allows.
+// awaitRound waits for pause, or until ctx ends. A failure shortens the wait as far as reconnectPause and the backoff allow.
 func (w *watcher) awaitRound(ctx context.Context, pause time.Duration) (afterFailure bool) {
 	due := w.State.Now() + pause
 	select {
@@ -123,7 +124,8 @@ func (w *watcher) awaitRound(ctx context.Context, pause time.Duration) (afterFai
 	case <-w.client.Failures():
 	}
 
-	due = min(due, time.Duration(w.reconnectedAt.Load())+reconnectPause)
+	mayReconnectAt := max(time.Duration(w.reconnectedAt.Load())+reconnectPause, time.Duration(w.backoffUntil.Load()))
+	due = min(due, mayReconnectAt)
 	return retry.Sleep(ctx, due-w.State.Now()) == nil
 }
 
