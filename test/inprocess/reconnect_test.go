@@ -28,6 +28,7 @@ type countingDB struct {
 	failsPrepare, failsCommit, failsPing atomic.Bool
 
 	connectsSlowly atomic.Bool // a new connection takes slowConnection
+	reportsStall   atomic.Bool // responses have the time of an earlier connection, during which the server stood still
 	hangsOnOpen    atomic.Bool // ListInstances gets no answer on an open connection
 }
 
@@ -47,6 +48,9 @@ func (db *countingDB) ListInstances(ctx context.Context, req *pb.ListInstancesRe
 
 	db.connections.Add(1)
 	resp, err := db.DB.ListInstances(ctx, req)
+	if err == nil && db.reportsStall.Load() {
+		resp.TookMs = 10_000
+	}
 	if err == nil && db.connectsSlowly.Load() {
 		resp.TookMs = uint32(slowConnection.Milliseconds())
 		err = retry.Sleep(ctx, slowConnection)
@@ -178,6 +182,34 @@ func TestOverloadedServerGetsFewConnections(t *testing.T) {
 
 				if n := env.db.connections.Load() - before; n < 4 || n > 8 {
 					t.Errorf("%d new connections in a minute, want 4 to 8", n)
+				}
+			})
+		})
+	}
+}
+
+func TestBackoffDefersAFailure(t *testing.T) {
+	for name, test := range map[string]struct {
+		isSlow bool
+		limit  time.Duration
+	}{
+		"the server is slow":  {true, 10 * slowConnection},
+		"the stall has ended": {false, time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			inVirtualTime(t, func(t *testing.T) {
+				env := newReconnectEnv(t)
+				env.db.connectsSlowly.Store(test.isSlow)
+				env.db.reportsStall.Store(!test.isSlow)
+				env.awaitConnection(doNothing)
+				elapse(2 * slowConnection)
+
+				before := env.db.connections.Load()
+				env.releaseFailedRun()
+				elapse(test.limit + atOnce)
+				if n := env.db.connections.Load() - before; n != 1 {
+					t.Errorf("%d new connections within %s, want 1", n, test.limit)
 				}
 			})
 		})

@@ -34,32 +34,34 @@ const (
 // findInstance returns the instance that the cluster must use, or nil if there is none now.
 func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailure bool) *sighting {
 	inUse := w.client.InUse()
+	w.failurePending = w.failurePending || afterFailure
 
 	// An open connection shows whether the server still works.
 	var current *sighting
-	start := w.State.Now()
 	if d.Admitted() && inUse != "" {
+		start := w.State.Now()
 		current = w.lookAt(ctx, inUse, d.Instance, false)
+		if failedAtOnce := current == nil && w.State.Now()-start < lookTimeout/2; failedAtOnce {
+			w.backoffUntil.Store(0) // that is a sign of a crash or a demotion, not of overload
+		}
 	}
 	now := w.State.Now()
-	surveyDue := now >= w.nextSurvey || w.hasNewAgent.Load()
+	surveyDue := !d.Admitted() || now >= w.nextSurvey || w.hasNewAgent.Load()
 	inOrder := current != nil && !surveyDue
 
 	// An overloaded server causes timeouts and failures, and new connections would keep it overloaded.
-	// A server that has crashed or was demoted fails the look at once, so the backoff does not delay its failover.
-	failedAtOnce := current == nil && now-start < lookTimeout/2
-	backingOff := now < time.Duration(w.backoffUntil.Load())
-	if backingOff && !surveyDue && !failedAtOnce {
+	if backingOff := now < time.Duration(w.backoffUntil.Load()); backingOff && !surveyDue {
 		return current
 	}
 
 	// Only a new connection shows where the address leads by now. It costs the server far more, so most rounds make none.
 	sinceReconnect := now - time.Duration(w.reconnectedAt.Load())
-	reconnectDue := afterFailure || w.client.Busy() && sinceReconnect >= reconnectEvery
+	reconnectDue := w.failurePending || w.client.Busy() && sinceReconnect >= reconnectEvery
 	if inOrder && !reconnectDue {
 		return current
 	}
 
+	w.failurePending = false
 	defer func() { w.reconnectedAt.Store(int64(w.State.Now())) }()
 	if inOrder && w.lookAt(ctx, inUse, d.Instance, true) != nil {
 		return current

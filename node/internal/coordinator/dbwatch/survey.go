@@ -50,21 +50,24 @@ func (w *watcher) lookAt(ctx context.Context, address, instance string, reconnec
 }
 
 func (w *watcher) listInstances(ctx context.Context, address string, req *pb.ListInstancesRequest) (resp *pb.ListInstancesResponse, err error) {
+	start := w.State.Now()
 	timeout, observe := w.timeouts.forListInstances(req)
 	err = w.client.CallAgent(ctx, address, timeout, func(ctx context.Context, agent pb.ParticipantClient) (err error) {
 		resp, err = agent.ListInstances(ctx, req)
 		return err
 	})
 	observe(resp)
-	if connected := req.GetReconnect() && resp.GetTookMs() > 0; connected {
-		w.backOff(time.Duration(resp.GetTookMs()) * time.Millisecond)
-	}
 
 	malformed := func(i *pb.Instance) bool {
 		return len(i.GetName()) > fsm.MaxInstanceBytes || !instanceName.MatchString(i.GetName())
 	}
 	if len(resp.GetInstances()) > maxInstances || slices.ContainsFunc(resp.GetInstances(), malformed) {
 		return nil, rpc.Errorf(rpc.ReasonInternal, "the agent at %s has sent an invalid list of instances", address)
+	}
+
+	if connected := req.GetReconnect() && len(resp.GetInstances()) > 0; connected {
+		// The agent's figure may be that of an earlier connection, and ours may include its wait for a dead host of the DSN.
+		w.backOff(min(time.Duration(resp.GetTookMs())*time.Millisecond, w.State.Now()-start))
 	}
 	return resp, err
 }

@@ -53,12 +53,13 @@ type watcher struct {
 	timeouts databaseTimeouts
 
 	// turn is held for a round of a watcher, or for an operator's request. It guards the next fields.
-	turn          *semaphore.Weighted
-	nextSurvey    time.Duration // in State.Now, as are the next two
-	nextCheck     time.Duration // see recheckShare
-	minoritySince time.Duration // since when too few agents reach the only instance; 0 if that is not so
-	writtenEpoch  uint32        // the epoch in which this leader has last written the participant's row
-	witnesses     []string      // the agents that have last reached the current instance; nil until this leader has seen any
+	turn           *semaphore.Weighted
+	nextSurvey     time.Duration // in State.Now, as are the next two
+	nextCheck      time.Duration // see recheckShare
+	minoritySince  time.Duration // since when too few agents reach the only instance; 0 if that is not so
+	writtenEpoch   uint32        // the epoch in which this leader has last written the participant's row
+	witnesses      []string      // the agents that have last reached the current instance; nil until this leader has seen any
+	failurePending bool          // something has failed since the last new connection
 
 	reconnectedAt atomic.Int64 // State.Now after a round has last asked for a new connection
 	backoffUntil  atomic.Int64 // in State.Now; see backOff
