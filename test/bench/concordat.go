@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
@@ -37,7 +38,8 @@ type cluster struct {
 
 // startCluster starts three nodes and the participants of cfg.
 func (s *testbed) startCluster(ctx context.Context, cfg localcluster.Config) *cluster {
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	// Each database adds about twenty logins to the start, which take most of a second on two cores.
+	ctx, cancel := context.WithTimeout(ctx, startTimeout+time.Duration(len(cfg.Databases))*time.Second)
 	defer cancel()
 	certs.CopyCA(localcluster.CredentialsIn(s.dir))
 	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.Binary, s.dir, nodes, s.insecure
