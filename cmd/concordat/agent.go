@@ -245,7 +245,7 @@ a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
 ` + allowSQLHelp + `Run 'concordat database setup' first. All agents of a participant must use the same user.
-Do not connect through a pooler: a prepared branch keeps its connection until it is settled.
+Do not connect through a pooler: each branch needs a server session of its own.
 Branches cannot use non-transactional engines like MyISAM.
 
 ` + failoverHelp,

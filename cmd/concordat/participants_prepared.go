@@ -21,7 +21,8 @@ func newParticipantsPreparedCommand(a *app) *cobra.Command {
 		Short: "List prepared (in-doubt) transactions, and which need an operator",
 		Long: `List all prepared branches of the participants, and the transactions that other programs
 have prepared in their databases. A prepared transaction holds locks, counts towards the
-database's limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks.
+database's limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks;
+MariaDB and MySQL can tell only while the server has a single prepared transaction.
 A branch NEEDS OPERATOR if the cluster has lost its decision: see 'concordat tx resolve'.
 OWNER is:
 

@@ -14,7 +14,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/server"
-	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -91,9 +90,6 @@ func (a *hosted) openAndServe(ctx context.Context) error {
 		return err
 	}
 	defer store.Close()
-	if db, ok := store.(sqldb.SessionKeeper); ok {
-		db.ExpectTakeovers()
-	}
 
 	// The rest takes far fewer statements than Open, which has just succeeded within this limit.
 	opening, cancel := context.WithTimeout(ctx, a.openTimeout.timeout.Get(openTimeout))

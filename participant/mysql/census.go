@@ -32,22 +32,27 @@ func (m *manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
 		}
 		census.Prepared = append(census.Prepared, one)
 	}
-	return census, wrap("census", m.addBlocked(ctx, list, census.GetPrepared()))
+
+	// The server reports lock waits by session, and a detached branch has none. So it can be matched only if it is the only one.
+	if len(census.Prepared) == 1 {
+		census.Prepared[0].Blocks, err = m.readBlockedSessions(ctx)
+	}
+	return census, wrap("census", err)
 }
 
-// lockWaits returns the query that lists lock waits.
+// lockWaits returns the query that lists the sessions which wait for a detached branch. Such a branch has session 0.
 func (s server) lockWaits() string {
 	waits := "(SELECT requesting_trx_id AS waiter, blocking_trx_id AS blocker FROM information_schema.innodb_lock_waits)"
 	if !s.MariaDB {
 		waits = "(SELECT requesting_engine_transaction_id AS waiter, blocking_engine_transaction_id AS blocker FROM performance_schema.data_lock_waits)"
 	}
-	return "SELECT DISTINCT w.trx_mysql_thread_id, b.trx_mysql_thread_id FROM " + waits + " x" +
+	return "SELECT DISTINCT w.trx_mysql_thread_id FROM " + waits + " x" +
 		" JOIN information_schema.innodb_trx w ON w.trx_id = x.waiter JOIN information_schema.innodb_trx b ON b.trx_id = x.blocker" +
-		" ORDER BY w.trx_mysql_thread_id"
+		" WHERE b.trx_mysql_thread_id = 0 ORDER BY w.trx_mysql_thread_id"
 }
 
-// readLockWaits maps each session whose transaction blocks others to those others. A detached branch has session 0.
-func (m *manager) readLockWaits(ctx context.Context) (map[uint64][]string, error) {
+// readBlockedSessions returns the result of lockWaits.
+func (m *manager) readBlockedSessions(ctx context.Context) (blocked []string, _ error) {
 	l := &m.transactions
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -55,42 +60,16 @@ func (m *manager) readLockWaits(ctx context.Context) (map[uint64][]string, error
 		return nil, err
 	}
 	defer func() { l.read = time.Now() }()
-	waits := map[uint64][]string{}
-	var waiter string
-	var blocker uint64
-	err := each(ctx, m.control, m.server.lockWaits(), []any{&waiter, &blocker}, func() error {
-		waits[blocker] = append(waits[blocker], waiter)
+
+	var session string
+	err := each(ctx, m.control, m.server.lockWaits(), []any{&session}, func() error {
+		blocked = append(blocked, session)
 		return nil
 	})
 	if errorNumber(err) != 0 {
 		return nil, nil // Diagnose reports the missing privilege
 	}
-	return waits, err
-}
-
-// addBlocked lists the sessions that wait for each branch. The server reports lock waits by session and branches by
-// XID, so a branch without a known session can be matched only if it is the only one.
-func (m *manager) addBlocked(ctx context.Context, list []xaBranch, census []*pb.PreparedTransaction) error {
-	waits, err := m.readLockWaits(ctx)
-	if err != nil || len(waits) == 0 {
-		return err
-	}
-	owned := map[uint64][]*pb.PreparedTransaction{} // by session
-	for i, p := range list {
-		var owner uint64
-		if p.ref.ID != "" && !m.server.detaches {
-			if owner, err = m.holderOf(ctx, m.lockName(p.ref)); err != nil {
-				return err
-			}
-		}
-		owned[owner] = append(owned[owner], census[i])
-	}
-	for owner, branches := range owned {
-		if len(branches) == 1 {
-			branches[0].Blocks = waits[owner]
-		}
-	}
-	return nil
+	return blocked, err
 }
 
 // Collectors returns the manager's metrics. The caller adds the participant label.
@@ -107,8 +86,7 @@ func (m *manager) Collectors() []prometheus.Collector {
 		counter("detached_total", "Prepared branches that the agent could settle only after waiting for their session to end.", m.detached.Load),
 		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
 			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
-		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", m.sessions.count),
-		gauge("connections", "Connections of running or prepared branches.", func() int { return m.branches.Stats().OpenConnections }),
+		gauge("connections", "Connections of running branches.", func() int { return m.branches.Stats().OpenConnections }),
 		&sqldb.CensusCollector{Database: m},
 	}
 }

@@ -152,30 +152,22 @@ func (m *manager) undo(ctx context.Context, branch resource.Ref) error {
 	return m.fold(ctx, branch.ID)
 }
 
-// finish runs XA COMMIT or XA ROLLBACK, on the branch's own session if possible. The caller must verify it (I1).
+// finish runs XA COMMIT or XA ROLLBACK. The caller must verify it (I1).
 func (m *manager) finish(ctx context.Context, branch resource.Ref, d sqlbranch.Decision) error {
 	return m.options.writeHook(func() error { return m.finishNow(ctx, branch, "XA "+string(d)) })
 }
 
 func (m *manager) finishNow(ctx context.Context, branch resource.Ref, verb string) error {
-	s, detached := m.sessions.remove(branch)
-	if s != nil {
-		err := s.finish(ctx, verb)
-		if err == nil {
-			s.destroy()
-			return nil
-		}
-		m.options.Logger.Debug("settling failed on the branch's session, using another", "txn", branch.ID, "attempt", branch.Attempt, "error", err)
-		s.kill()
-	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
-	if !detached {
+
+	if isDetached := m.preparedHere.remove(branch); !isDetached {
 		if err := m.detach(ctx, branch); err != nil {
 			return err
 		}
 		m.detached.Add(1)
 	}
+
 	err := execOn(ctx, m.control, verb+" "+m.xid(branch))
 	if n := errorNumber(err); n == errUnknownXID || n == errXARolledBack { // gone or still attached; the caller checks
 		return nil

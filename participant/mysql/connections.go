@@ -11,10 +11,9 @@ import (
 )
 
 const (
-	controlConnections = 16 // for the journal and for settling detached branches, unless Options.MaxConnections lowers it
+	controlConnections = 16 // for the journal and for settling branches, unless Options.MaxConnections lowers it
 	pollConnections    = 1  // see manager.Poll
 	lookConnections    = 2  // the new connections of ListInstances, which belong to no pool; see sqlbranch.Looks
-	keptPerBranch      = 2  // most sessions of prepared branches, as a multiple of MaxBranches; see sessions
 	reserve            = 8  // connections left for operators
 )
 
@@ -24,16 +23,13 @@ type poolSizes struct {
 	control     int
 }
 
-// branches returns the size of the pool for branches.
-func (p poolSizes) branches() int { return (1 + keptPerBranch) * p.maxBranches }
-
-func (p poolSizes) total() int { return p.branches() + p.control + pollConnections + lookConnections }
+func (p poolSizes) total() int { return p.maxBranches + p.control + pollConnections + lookConnections }
 
 // sizePools divides limit among the pools. A limit of 0 means none.
 func sizePools(maxBranches, limit int) poolSizes {
 	p := poolSizes{maxBranches: maxBranches, control: controlConnections}
 	for limit > 0 && p.total() > limit {
-		if p.maxBranches > 1 && p.branches() >= p.control {
+		if p.maxBranches > 1 && p.maxBranches >= p.control {
 			p.maxBranches--
 		} else {
 			p.control--

@@ -87,9 +87,7 @@ func (m *manager) Use(instance string) {
 
 	m.sockets.CloseAll()
 	m.known.Clear()
-	for _, branch := range m.sessions.branches() {
-		m.sessions.drop(branch)
-	}
+	m.preparedHere.clear()
 }
 
 // RequireWatermark implements sqldb.FailoverDatabase.

@@ -114,9 +114,9 @@ type snapshot struct {
 func (m *manager) loadState(ctx context.Context, ref resource.Ref) (s snapshot, err error) {
 	for {
 		// Skip XA RECOVER if this process has prepared the branch. If another has settled it, the next XA statement
-		// fails and the branch is dropped from m.sessions.
+		// fails and the branch is dropped from m.preparedHere.
 		held := []resource.Ref{ref}
-		if !m.sessions.has(ref) {
+		if !m.preparedHere.has(ref) {
 			// The list comes first: the entry proves a commit that happens in between.
 			if held, err = m.ownRefs(ctx, ref.ID); err != nil {
 				return s, err

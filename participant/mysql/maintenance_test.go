@@ -1,6 +1,9 @@
 package mysql
 
 import (
+	"context"
+	"database/sql"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -63,35 +66,29 @@ func TestMaintenanceDoesNotBlockApplicationBranches(t *testing.T) {
 
 func TestMaintenanceDoesNotBlockSubmittedBranches(t *testing.T) {
 	t.Parallel()
-	for name, prepareAgent := range map[string]func(*manager){"kept sessions": func(*manager) {}, "detached": (*manager).ExpectTakeovers} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			a := newApplication(t)
-			prepareAgent(a.m)
-			insert := plain("INSERT INTO counts VALUES ('committed', 1)")
-			first, takeover, undone := sqlWork("a", 1, insert), sqlWork("a", 2, insert), sqlWork("b", 3, plain("INSERT INTO counts VALUES ('undone', 1)"))
-			for _, w := range []resource.Work{first, takeover, undone} {
-				mustPrepare(t, a.m, w)
-			}
-			rebuilt := a.startRebuild(a.m.server.Table("concordat_entry"))
-
-			// The branch still has the name of the first attempt, whose late Rollback must change nothing (P6).
-			_, err := a.m.Rollback(branchtest.Context(t), first.Ref)
-			branchtest.MustBeTransient(t, err, "Lock wait timeout")
-			mustHold(t, a.m, takeover, undone)
-
-			// Without the entry, the Rollback is applied but not acknowledged.
-			_, err = a.m.Rollback(branchtest.Context(t), undone.Ref)
-			branchtest.MustBeTransient(t, err, "Lock wait timeout")
-			mustHold(t, a.m, takeover)
-
-			mustSettle(t, open(t, a.options).Commit, takeover, done) // by an agent that has just started
-			must(t, rebuilt())
-			mustSettle(t, a.m.Rollback, undone, done)
-			mustCount(t, a.db, "committed", 1)
-			mustCount(t, a.db, "undone", 0)
-		})
+	a := newApplication(t)
+	insert := plain("INSERT INTO counts VALUES ('committed', 1)")
+	first, takeover, undone := sqlWork("a", 1, insert), sqlWork("a", 2, insert), sqlWork("b", 3, plain("INSERT INTO counts VALUES ('undone', 1)"))
+	for _, w := range []resource.Work{first, takeover, undone} {
+		mustPrepare(t, a.m, w)
 	}
+	rebuilt := a.startRebuild(a.m.server.Table("concordat_entry"))
+
+	// The branch still has the name of the first attempt, whose late Rollback must change nothing (P6).
+	_, err := a.m.Rollback(branchtest.Context(t), first.Ref)
+	branchtest.MustBeTransient(t, err, "Lock wait timeout")
+	mustHold(t, a.m, takeover, undone)
+
+	// Without the entry, the Rollback is applied but not acknowledged.
+	_, err = a.m.Rollback(branchtest.Context(t), undone.Ref)
+	branchtest.MustBeTransient(t, err, "Lock wait timeout")
+	mustHold(t, a.m, takeover)
+
+	mustSettle(t, open(t, a.options).Commit, takeover, done) // by an agent that has just started
+	must(t, rebuilt())
+	mustSettle(t, a.m.Rollback, undone, done)
+	mustCount(t, a.db, "committed", 1)
+	mustCount(t, a.db, "undone", 0)
 }
 
 // The check of a new server is an exception. Its wait ends with an error, and the blocker's Cancel lets the next try succeed.
@@ -138,4 +135,50 @@ func TestCommitSurvivesAGlobalReadLock(t *testing.T) {
 	mustExec(t, backup, "UNLOCK TABLES")
 	a.mustSettle(done, commitOf(b))
 	mustCount(t, a.db, b.ID, 1)
+}
+
+// When a session of MariaDB ends with a prepared branch, the server releases the metadata locks before InnoDB has
+// detached the branch. A rebuild that starts in between copies the table without the branch's rows (I2).
+func TestRebuildKeepsTheWritesOfAStoppedAgent(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	options := a.options
+	options.Work = func(ctx context.Context, conn *sql.Conn, w resource.Work) ([]byte, error) {
+		delayEndOfSession(t, conn)
+		return count(ctx, conn, w)
+	}
+	stopped, w := open(t, options), work("a", 1, "committed")
+	mustPrepare(t, stopped, w)
+	rebuilt := a.startRebuild("counts")
+
+	must(t, stopped.Close())
+	mustSettle(t, a.m.Commit, w, done)
+	must(t, rebuilt())
+	mustCount(t, a.db, "committed", 1)
+}
+
+func TestRebuildKeepsTheWritesOfAStoppedApplication(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	c := a.conn()
+	b := a.start(c)
+	delayEndOfSession(t, c)
+	rebuilt := a.startRebuild("counts")
+
+	mustExec(t, c, prepareSteps(b, false)...)
+	discard(c)
+	a.mustSettle(done, commitOf(b))
+	must(t, rebuilt())
+	mustCount(t, a.db, b.ID, 1)
+}
+
+// delayEndOfSession gives the session many variables. MariaDB frees them after it has released the metadata locks, and
+// before it detaches a prepared branch.
+func delayEndOfSession(t *testing.T, conn *sql.Conn) {
+	t.Helper()
+	assignments := make([]string, 100_000)
+	for i := range assignments {
+		assignments[i] = fmt.Sprintf("(@v%d := 1)", i)
+	}
+	mustExec(t, conn, "SELECT GREATEST("+strings.Join(assignments, ",")+")")
 }

@@ -59,11 +59,10 @@ type Options struct {
 	Password func(context.Context) (string, error)
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
-	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. Up
-	// to twice as many prepared branches also keep their connections.
+	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	MaxBranches int
 	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least
-	// 10. The default is 3 × MaxBranches + 19, or 25 without a Work. Unused connections close within 5 s.
+	// 10. The default is MaxBranches + 19, or 21 without a Work. Unused connections close within 5 s.
 	MaxConnections int
 	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
 	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the
@@ -77,11 +76,10 @@ type Options struct {
 
 // manager is a resource.Manager over a MariaDB or MySQL database. It is safe for concurrent use.
 type manager struct {
-	options     Options
-	detachesAll bool // see ExpectTakeovers
-	allowsSQL   bool // branches execute their callers' statements
-	server      server
-	owner       atomic.Pointer[sqlbranch.Owner]
+	options   Options
+	allowsSQL bool // branches execute their callers' statements
+	server    server
+	owner     atomic.Pointer[sqlbranch.Owner]
 
 	incarnation string // as Open read it
 
@@ -101,8 +99,11 @@ type manager struct {
 	dialTimeout    time.Duration
 	connectTimeout retry.Timeout
 
+	// preparedHere has the branches that an XA PREPARE of this process has detached. Settling one needs no XA RECOVER,
+	// and no wait for the end of its session (I2).
+	preparedHere branchSet
+
 	limiter      *sqlbranch.Limiter
-	sessions     sessions
 	known        sqlbranch.PreparedSet // under their current attempts
 	transactions transactionList
 	unsafe       unsafeCache
@@ -147,7 +148,6 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	}
 	options.DSN = "" // do not retain the password
 	m := &manager{options: options, sizes: sizes, limiter: sqlbranch.NewLimiter(options.MaxBranches, sizes.control, sqlbranch.PreparedLimit{})}
-	m.sessions.all = map[resource.Ref]*session{}
 	if err := m.open(ctx, cfg); err != nil {
 		return nil, errors.Join(wrap("open", err), m.Close())
 	}
@@ -203,7 +203,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	m.plain, _ = mysql.NewConnector(control) // pool has reported the error
 	m.poller = pool(control, pollConnections, pollConnections, connector{isolation: "READ UNCOMMITTED"})
 	m.poller.SetConnMaxIdleTime(controlIdleTime)
-	m.branches = pool(branches, m.sizes.branches(), m.sizes.maxBranches, connector{oneUse: true}) // each branch needs an attempt
+	m.branches = pool(branches, m.sizes.maxBranches, m.sizes.maxBranches, connector{oneUse: true}) // each branch needs an attempt
 	if err != nil {
 		return myschema.ErrDSN
 	}
@@ -227,7 +227,6 @@ func (m *manager) setOwner(cluster string) {
 
 // Close closes every connection. Prepared branches stay prepared.
 func (m *manager) Close() error {
-	m.sessions.close()
 	for _, db := range []*sql.DB{m.branches, m.poller, m.control} {
 		if db != nil {
 			_ = db.Close() // fails for connections that are already closed

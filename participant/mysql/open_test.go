@@ -52,7 +52,7 @@ func TestOpenRefuses(t *testing.T) {
 	for variable, test := range map[string]struct{ bad, good, wantText string }{
 		"innodb_flush_log_at_trx_commit": {"2", "1", "SET GLOBAL innodb_flush_log_at_trx_commit = 1"},
 		"read_only":                      {"ON", "OFF", "the DSN of the primary"},
-		"max_connections":                {"30", "300", "SET GLOBAL max_connections"},
+		"max_connections":                {"28", "300", "SET GLOBAL max_connections"},
 	} {
 		mustExec(t, db, "SET GLOBAL "+variable+" = "+test.bad)
 		if _, err := newManager(t.Context(), Options{Name: "p", DSN: dsn}); err == nil || !strings.Contains(err.Error(), test.wantText) {

@@ -80,7 +80,7 @@ func (m *manager) repeatVote(ctx context.Context, branch resource.Ref) (resource
 		return resource.Vote{}, err
 	}
 	if row.branch != branch { // another process has settled it
-		m.sessions.drop(branch)
+		m.preparedHere.remove(branch)
 		return resource.Vote{}, errAgain
 	}
 	return resource.Prepared(row.result), nil
@@ -97,7 +97,7 @@ func (m *manager) execute(ctx context.Context, w participant.Work) (vote resourc
 	})
 }
 
-// executeBranch runs the branch on a new session and prepares it. Afterwards the session is closed, or kept in m.sessions.
+// executeBranch runs the branch on a new session, prepares it, and closes the session.
 func (m *manager) executeBranch(ctx context.Context, w participant.Work) (result []byte, err error) {
 	s, err := m.start(ctx, w.Ref)
 	if errorNumber(err) == errDuplicateXID {
@@ -127,8 +127,12 @@ func (m *manager) executeBranch(ctx context.Context, w participant.Work) (result
 	if err != nil {
 		return nil, err
 	}
+
+	s.destroy()
 	m.known.Add(sqlbranch.Prepared{Ref: w.Ref})
-	m.sessions.keep(s)
+	if isDetached := m.server.MariaDB || m.server.detaches; isDetached {
+		m.preparedHere.add(w.Ref)
+	}
 	return result, nil
 }
 

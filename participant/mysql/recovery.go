@@ -91,15 +91,15 @@ func (m *manager) ownBranches(ctx context.Context) (sqlbranch.Listing, error) {
 
 // Held lists the prepared branches under their current attempts, oldest attempt first.
 func (m *manager) Held(ctx context.Context) (held []resource.PreparedBranch, err error) {
-	kept := m.sessions.branches()
+	preparedHere := m.preparedHere.list()
 	err = m.known.Refresh(func(add func(sqlbranch.Prepared)) error {
 		list, err := m.ownBranches(ctx)
 		if err != nil {
 			return err
 		}
-		for _, ref := range kept {
+		for _, ref := range preparedHere {
 			if _, listed := list[ref]; !listed { // settled by another process
-				m.sessions.drop(ref)
+				m.preparedHere.remove(ref)
 			}
 		}
 		overlays, err := m.overlays(ctx, m.control)

@@ -135,7 +135,6 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	for name, want := range map[string]float64{
 		"concordat_database_prepared ours": 1, "concordat_database_prepared foreign": 1, "concordat_database_up": 1,
 		"concordat_database_prepared other_participant": 1, "concordat_database_prepared other_cluster": 1,
-		"concordat_mysql_pinned_sessions": 1,
 	} {
 		if got, ok := shown[name]; !ok || got < want || got > want && !strings.Contains(name, "other") { // other tests may leave some
 			t.Errorf("%s is %v (present: %v), want %v", name, got, ok, want)
@@ -254,14 +253,13 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 		wg.Go(func() {
 			for i := n; i < branches; i += workers {
 				w := work(fmt.Sprintf("t%d", i), uint64(i)+1, fmt.Sprintf("k%d", i))
-				mustPrepare(t, owner, w)
 				// Half of the sessions are closed here; finisher kills the others.
-				if s := takeSession(owner, w.Ref); i%2 == 0 && s != nil {
+				s := prepareAttached(t, owner, w)
+				if i%2 == 0 {
 					s.destroy()
-				} else if s != nil {
-					owner.sessions.keep(s)
 				}
 				mustSettle(t, finisher.Commit, w, done)
+				s.destroy()
 			}
 		})
 	}
@@ -304,8 +302,7 @@ func provokeLoss(t *testing.T, m *manager) (lost participant.Work) {
 	t.Helper()
 	for i := range 3000 {
 		w := work(fmt.Sprintf("l%d", i), uint64(i)+1, fmt.Sprintf("k%d", i))
-		mustPrepare(t, m, w)
-		takeSession(m, w.Ref).destroy()
+		prepareAttached(t, m, w).destroy()
 		for err := errAgain; err != nil; {
 			_, err = m.control.ExecContext(t.Context(), "XA COMMIT "+m.xid(w.Ref))
 			if err != nil && errorNumber(err) != errUnknownXID {
@@ -332,8 +329,8 @@ func TestBranchOfALiveOwner(t *testing.T) {
 	owner := open(t, Options{DSN: dsn, Work: count})
 	other := open(t, Options{DSN: dsn, Work: count})
 	committed, undone := work("a", 1, "ka"), work("b", 2, "kb")
-	mustPrepare(t, owner, committed)
-	mustPrepare(t, owner, undone)
+	defer prepareAttached(t, owner, committed).destroy()
+	defer prepareAttached(t, owner, undone).destroy()
 	_, err := other.control.ExecContext(t.Context(), "XA COMMIT "+other.xid(committed.Ref))
 	if errorNumber(err) != errUnknownXID {
 		t.Fatalf("XA COMMIT while the owner is connected: %v, want XAER_NOTA (1397)", err)
@@ -344,6 +341,9 @@ func TestBranchOfALiveOwner(t *testing.T) {
 	}
 	mustCount(t, db, "ka", 1)
 	mustCount(t, db, "kb", 0)
+
+	mustRun(t, owner, work("c", 3, "kc")) // MySQL detaches this branch only when its session ends
+	mustCount(t, db, "kc", 1)
 }
 
 // A read-only XA transaction would lose its locks with its session. Writing the entry row prevents that.
@@ -358,7 +358,6 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	m := open(t, Options{DSN: dsn, Work: read})
 	w := work("t", 1, "read")
 	mustPrepare(t, m, w)
-	takeSession(m, w.Ref).destroy()
 	must(t, m.detach(t.Context(), w.Ref))
 	_, err := db.ExecContext(t.Context(), "SELECT n FROM counts WHERE k = 'k' FOR UPDATE NOWAIT")
 	if !isLocked(err) {
@@ -371,7 +370,7 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	mustExec(t, db, "UPDATE counts SET n = 6 WHERE k = 'k'")
 }
 
-// The census attributes blocked sessions to attached branches, and to a detached branch if it is the only one.
+// The census attributes blocked sessions to a branch only if it is the only one.
 func TestCensusReportsBlockedSessions(t *testing.T) {
 	dsn, db := newDatabase(t)
 	t.Cleanup(func() { rollBackAll(t) })
@@ -395,14 +394,6 @@ func TestCensusReportsBlockedSessions(t *testing.T) {
 	}
 	eventually.NoError(t, check)
 	mustPrepare(t, m, work("first", 1, "first"))
-	mustPrepare(t, m, work("second", 2, "second"))
-	blocked["first"], blocked["second"] = []string{blockOn(t, db, "first")}, nil
-	if !m.server.detaches {
-		eventually.NoError(t, check)
-	}
-	for _, b := range m.sessions.branches() {
-		takeSession(m, b).kill()
-	}
 	blocked["first"], blocked["strange"] = nil, nil
 	eventually.NoError(t, check)
 }
@@ -423,7 +414,7 @@ func TestTransactionsNeedNoXARecover(t *testing.T) {
 	}
 }
 
-// However many branches wait for their decision, they hold few connections, and none needs the slow path of I2.
+// However many branches wait for their decision, they hold no connections, and none needs the slow path of I2.
 func TestManyPreparedBranches(t *testing.T) {
 	const branches, workers = 60, 3
 	dsn, db := newDatabase(t)
@@ -437,9 +428,7 @@ func TestManyPreparedBranches(t *testing.T) {
 		wg.Go(func() { mustPrepare(t, m, w) })
 	}
 	wg.Wait()
-	if n := m.sessions.count(); n > keptPerBranch*workers {
-		t.Errorf("%d sessions are kept", n)
-	}
+	eventually.True(t, "no branch has a connection", func() bool { return m.branches.Stats().OpenConnections == 0 })
 	detached := work("detached", branches+1, "detached")
 	mustPrepare(t, m, detached)
 	mustSettle(t, other.Commit, detached, done)
@@ -457,27 +446,6 @@ func TestManyPreparedBranches(t *testing.T) {
 	if slow, recovers := m.detached.Load(), xaRecovers(t)-before; slow != 0 || recovers != 0 {
 		t.Errorf("%d branches waited for the end of their session, with %d XA RECOVER", slow, recovers)
 	}
-	mustHold(t, m)
-}
-
-// A branch that XA PREPARE has detached is as durable as one that keeps its session.
-func TestDetachedBranchesSurviveAKill(t *testing.T) {
-	dsn, db := newDatabase(t)
-	m := open(t, Options{DSN: dsn, Work: count, MaxBranches: 1})
-	kept, committed, aborted := work("kept", 1, "kept"), work("committed", 2, "committed"), work("aborted", 3, "aborted")
-	for _, w := range []participant.Work{kept, committed, aborted} {
-		mustPrepare(t, m, w)
-	}
-	if n := m.sessions.count(); n != 1 {
-		t.Fatalf("%d sessions are kept", n)
-	}
-	must(t, mariaDB.Kill())
-	must(t, mariaDB.Restart(t.Context()))
-	mustSettle(t, m.Commit, kept, done)
-	mustSettle(t, m.Commit, committed, done)
-	mustSettle(t, m.Rollback, aborted, done)
-	mustCount(t, db, "committed", 1)
-	mustCount(t, db, "aborted", 0)
 	mustHold(t, m)
 }
 
@@ -550,12 +518,13 @@ func TestReusedSessionIDIsNotKilled(t *testing.T) {
 	dsn, db := newDatabase(t)
 	m := open(t, Options{DSN: dsn, Work: count})
 	w := work("t", 1, "k")
-	mustPrepare(t, m, w)
+	s := prepareAttached(t, m, w)
 	other, err := db.Conn(t.Context())
 	must(t, err)
 	defer other.Close()
-	broken := m.sessions.all[w.Ref].raw
+	broken := s.raw
 	must(t, errors.Join(broken.Close(), other.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&broken.session)))
+	s.kill()
 	mustSettle(t, m.Commit, w, done)
 	if err := other.PingContext(t.Context()); err != nil {
 		t.Errorf("the unrelated session was killed: %v", err)
@@ -577,13 +546,15 @@ func TestForgetNeedsTheParticipantsRow(t *testing.T) {
 	}
 }
 
-// takeSession removes the open session of a branch from m, or returns nil if there is none.
-func takeSession(m *manager, branch resource.Ref) *session {
-	m.sessions.mu.Lock()
-	s := m.sessions.all[branch]
-	m.sessions.mu.Unlock()
-	if s != nil {
-		m.sessions.remove(branch)
-	}
+// prepareAttached prepares w without asking the server to detach it, and returns the open session. To other sessions,
+// a branch looks like this while its XA PREPARE is running.
+func prepareAttached(t *testing.T, m *manager, w participant.Work) *session {
+	t.Helper()
+	ctx := branchtest.Context(t)
+	s, err := m.start(ctx, w.Ref)
+	must(t, err)
+	_, err = m.workOn(ctx, s, w)
+	must(t, err)
+	mustExec(t, s.conn, "XA END "+s.xid, "XA PREPARE "+s.xid)
 	return s
 }

@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -22,7 +21,7 @@ import (
 // server describes the database server.
 type server struct {
 	myschema.Server
-	detaches bool // XA PREPARE detaches a branch from its session (MySQL's default)
+	detaches bool // MySQL's xa_detach_on_prepare is ON, which is the default
 }
 
 func (s server) kind() string {
@@ -126,19 +125,11 @@ func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
 	return findings, nil
 }
 
-// longestDecision is how long the session of a prepared branch should be able to stay idle.
-const longestDecision = 10 * time.Minute
-
 func (m *manager) diagnoseSettings(v map[string]string) (f sqlbranch.Findings) {
-	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
 	f = m.server.CheckSettings(v)
 	connections, _ := strconv.Atoi(v["max_connections"]) // 0 if missing
 	need := m.sizes.total() + reserve
-	wait, _ := strconv.Atoi(v["wait_timeout"])
-	f.Check(connections >= need, broken, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
+	f.Check(connections >= need, pb.Finding_BROKEN, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
 		fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the agent's max-connections (Options.MaxConnections)", need))
-	f.Check(m.server.detaches || time.Duration(wait)*time.Second >= longestDecision, advice, "wait_timeout", fmt.Sprintf("%d s", wait),
-		fmt.Sprintf("%d s: a branch that waits longer for its decision loses its session and must be settled from another", wait),
-		"SET GLOBAL wait_timeout = 28800")
 	return f
 }

@@ -30,7 +30,6 @@ type session struct {
 	xid       string // as an SQL literal
 	conn      *sql.Conn
 	raw       *conn
-	detach    bool // XA PREPARE must detach the branch, because the session will not be kept
 	destroyed bool
 }
 
@@ -70,14 +69,10 @@ func rawConn(c *sql.Conn) (raw *conn) {
 	return raw
 }
 
-// ExpectTakeovers implements sqldb.SessionKeeper. To settle a branch that has kept its session, another process must
-// kill that session, and MariaDB can then lose the branch until it restarts (I2). So every branch is detached.
-func (m *manager) ExpectTakeovers() { m.detachesAll = m.server.MariaDB }
-
-// prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
+// prepare runs XA END and XA PREPARE, which detaches the branch from the session (I2). After an error with sent set, the
+// branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
-	s.detach = s.m.detachesAll || s.m.sessions.count() >= s.m.options.MaxBranches
-	if s.detach && s.m.server.MariaDB {
+	if s.m.server.MariaDB {
 		if err := execOn(ctx, s.conn, "SET SESSION pseudo_slave_mode = 1"); err != nil {
 			return false, err
 		}
@@ -88,14 +83,10 @@ func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 	if err := context.Cause(ctx); err != nil {
 		return false, err
 	}
-	return true, s.finish(ctx, "XA PREPARE")
-}
 
-// finish runs XA PREPARE, XA COMMIT or XA ROLLBACK, even if ctx is done.
-func (s *session) finish(ctx context.Context, verb string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
-	return execOn(ctx, s.conn, verb+" "+s.xid)
+	return true, execOn(ctx, s.conn, "XA PREPARE "+s.xid)
 }
 
 // abandon rolls back a branch that is not prepared, and closes the connection.
@@ -138,80 +129,44 @@ func (s *session) destroy() {
 	go func() { _ = s.conn.Close() }()
 }
 
-// sessions holds the branches that this process has prepared. Settling one needs no XA RECOVER, and no wait for the end
-// of its session (I2).
-//
-// A branch keeps its session, by which the census finds whom it blocks. But in-doubt branches must not use up all
-// connections, so a branch is detached instead if MaxBranches sessions are kept when it prepares. Those that prepare
-// concurrently can double that number.
-type sessions struct {
-	mu   sync.Mutex                // guards the fields below
-	all  map[resource.Ref]*session // nil for a detached branch; the map is nil after close
-	open int                       // sessions in all
+// branchSet is a set of branches that is safe for concurrent use.
+type branchSet struct {
+	mu  sync.Mutex // guards all
+	all map[resource.Ref]bool
 }
 
-// keep stores the session of a prepared branch, or closes it if it is not to be kept.
-func (s *sessions) keep(added *session) {
-	s.drop(added.branch)
+func (s *branchSet) add(branch resource.Ref) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.all != nil && !added.detach {
-		s.all[added.branch] = added
-		s.open++
-		return
+	if s.all == nil {
+		s.all = map[resource.Ref]bool{}
 	}
-	added.destroy()
-	if server := added.m.server; s.all != nil && (server.MariaDB || server.detaches) {
-		s.all[added.branch] = nil
-	}
+	s.all[branch] = true
 }
 
-// count returns the number of open sessions.
-func (s *sessions) count() int {
+// remove reports whether the set had branch.
+func (s *branchSet) remove(branch resource.Ref) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.open
-}
-
-// remove removes branch. It returns its session, if any, and whether XA PREPARE had detached it.
-func (s *sessions) remove(branch resource.Ref) (_ *session, detached bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	removed, known := s.all[branch]
+	had := s.all[branch]
 	delete(s.all, branch)
-	if removed != nil {
-		s.open--
-	}
-	return removed, known && removed == nil
+	return had
 }
 
-// drop removes branch and closes its session.
-func (s *sessions) drop(branch resource.Ref) {
-	if removed, _ := s.remove(branch); removed != nil {
-		removed.destroy()
-	}
-}
-
-func (s *sessions) has(branch resource.Ref) bool {
+func (s *branchSet) has(branch resource.Ref) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_, known := s.all[branch]
-	return known
+	return s.all[branch]
 }
 
-func (s *sessions) branches() []resource.Ref {
+func (s *branchSet) list() []resource.Ref {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.all))
 }
 
-func (s *sessions) close() {
+func (s *branchSet) clear() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, kept := range s.all {
-		if kept != nil {
-			kept.destroy()
-		}
-	}
-	s.all, s.open = nil, 0
+	s.all = nil
 }

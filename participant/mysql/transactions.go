@@ -133,7 +133,8 @@ func (m *manager) endOwner(ctx context.Context, branch resource.Ref) error {
 	return m.endSession(ctx, owner)
 }
 
-// detach ensures that no session owns the prepared branch, so that another session can settle it (I2).
+// detach ensures that no session owns the prepared branch, so that another session can settle it (I2). Its XA PREPARE
+// may still be running at another process.
 func (m *manager) detach(ctx context.Context, branch resource.Ref) error {
 	if m.server.detaches {
 		return nil

@@ -99,10 +99,7 @@ func TestLostBranchIsNotBlamedOnlyOnAnOperator(t *testing.T) {
 	a := newApplication(t)
 	submitted, interactive := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('submitted', 1)")), a.prepare()
 	mustPrepare(t, a.m, submitted)
-	s := takeSession(a.m, submitted.Ref)
-	defer s.destroy()
-	must(t, s.finish(t.Context(), "XA ROLLBACK"))
-	mustExec(t, a.db, "XA ROLLBACK "+xidOf(interactive))
+	mustExec(t, a.db, "XA ROLLBACK "+a.m.xid(submitted.Ref), "XA ROLLBACK "+xidOf(interactive))
 
 	lost, err := a.m.Commit(t.Context(), submitted.Ref)
 	must(t, err)

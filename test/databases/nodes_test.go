@@ -277,28 +277,6 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 	h.awaitEndpoints(pg, 2, 2)
 }
 
-// A submitted branch keeps no session in MariaDB. Another node would have to kill it, which can lose the branch.
-func TestNodesDetachTheirBranches(t *testing.T) {
-	h := startHosting(t)
-	h.commitBothKinds() // a database that the leader has not admitted yet counts as down
-	dbs[maria].SetMaxIdleConns(0)
-
-	// This keeps the transaction undecided. A broken link would not do: once the leader has noticed that PostgreSQL is
-	// down, it prepares no other branch (P12).
-	dbs[pg].execute(t, gateSchema...)
-	trigger := slowTrigger{"detached"}
-	trigger.close(t)
-	s := h.submit(h.Client, "detached", sqlBranch(pg, marking(pg, "detached")), sqlBranch(maria, marking(maria, "detached")))
-	eventually.True(t, "the branch is prepared and has no session", func() bool {
-		prepared, _ := xaRecover(within(t))
-		others, err := dbs[maria].number(within(t), "SELECT COUNT(*) - 1 FROM information_schema.processlist WHERE db = DATABASE()")
-		return err == nil && len(prepared) == 1 && (others == 0 || mariaDB.IsMySQL())
-	})
-
-	trigger.open(t)
-	h.wantCommitted(s.wait(t))
-}
-
 // A database is added and removed while the cluster runs, and doctor reports each difference between the lists.
 func TestNodesChangeTheirLists(t *testing.T) {
 	h := planHosting(t)

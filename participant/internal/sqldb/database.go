@@ -111,12 +111,6 @@ type Blocker struct {
 	Cancel       string // the SQL with which an administrator cancels the statement
 }
 
-// SessionKeeper is an optional interface for a Database whose prepared branches stay attached to their sessions.
-type SessionKeeper interface {
-	// ExpectTakeovers says that other processes will routinely settle this one's branches. Call it before the first Prepare.
-	ExpectTakeovers()
-}
-
 // ApplicationDecision is the decision of an application branch.
 type ApplicationDecision struct {
 	receipt.Branch
