@@ -182,3 +182,42 @@ func delayEndOfSession(t *testing.T, conn *sql.Conn) {
 	}
 	mustExec(t, conn, "SELECT GREATEST("+strings.Join(assignments, ",")+")")
 }
+
+// Each statement waits for a prepared branch, and must keep its row. For a partitioned table, these are the forms
+// that docs/operate/maintenance.md allows on MariaDB. The row is not in the first partition, which would hide a loss.
+func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
+	t.Parallel()
+	const partitioned = "PARTITION BY HASH (k) PARTITIONS 2"
+	for _, test := range []struct{ layout, statement string }{
+		{"", "OPTIMIZE TABLE t"},
+		{"", "CREATE INDEX i ON t (n)"},
+		{"", "ALTER TABLE t MODIFY n BIGINT"},
+		{partitioned, "ALTER TABLE t FORCE" + either(", LOCK=SHARED", "")},
+		{partitioned, "CREATE INDEX i ON t (n)" + either(" LOCK=SHARED", "")},
+		{partitioned, "ALTER TABLE t ADD note INT, ALGORITHM=INSTANT"},
+		{partitioned, "ALTER TABLE t ADD PARTITION PARTITIONS 1"},
+	} {
+		t.Run(test.statement, func(t *testing.T) {
+			t.Parallel()
+			dsn, db := newDatabase(t)
+			mustExec(t, db, "CREATE TABLE t (k INT PRIMARY KEY, n INT) "+test.layout)
+			m, w := open(t, Options{DSN: dsn}), next(plain("INSERT INTO t VALUES (1, 7)"))
+			mustPrepare(t, m, w)
+
+			admin := connect(t, mariaDB.AdminDSN(databaseOf(dsn))+"?innodb_lock_wait_timeout=600")
+			changed := make(chan error, 1)
+			go func() { changed <- execOn(t.Context(), admin, test.statement) }()
+			eventually.True(t, "the statement waits", func() bool {
+				const query = "SELECT 1 FROM information_schema.processlist WHERE db = DATABASE() AND info = ? AND time >= 1"
+				return admin.QueryRow(query, test.statement).Scan(new(int)) == nil
+			})
+			mustSettle(t, m.Commit, w, done)
+			must(t, <-changed)
+
+			var rows int
+			if err := db.QueryRow("SELECT COUNT(*) FROM t WHERE n = 7").Scan(&rows); err != nil || rows != 1 {
+				t.Errorf("found %d rows, %v; want the committed one", rows, err)
+			}
+		})
+	}
+}

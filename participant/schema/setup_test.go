@@ -303,3 +303,19 @@ func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {
 	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost")
 	d.mentions(d.plan().Warnings, "readers of the binary log: $DB@")
 }
+
+// The agent's user cannot read the application's tables, and must still find them.
+func TestPartitionedTablesAreNamed(t *testing.T) {
+	if myServer.IsMySQL() {
+		t.Skip("in MySQL, a prepared branch keeps its metadata locks")
+	}
+	t.Parallel()
+	d := newMySQL(t)
+	a := d.setUpAndServe()
+	d.mentions(d.finding(a, "partitioned tables"), "FINE")
+
+	d.do(d.root, "CREATE TABLE $DB.events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
+
+	d.mentions(d.finding(a, "partitioned tables"), "ADVICE events:")
+	d.mentions(d.plan().Warnings, "partitioned tables: events:", "LOCK=SHARED")
+}

@@ -8,6 +8,7 @@ package myschema
 import (
 	"context"
 	"embed"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -85,7 +86,23 @@ func (s Server) Diagnose(ctx context.Context, db Querier, f *sqlbranch.Findings)
 		trusted, err := trustedUsers(ctx, db)
 		f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
 	}
-	return checkBinlogReaders(ctx, db, f)
+	return errors.Join(s.checkPartitionedTables(ctx, db, f), checkBinlogReaders(ctx, db, f))
+}
+
+// checkPartitionedTables names the tables on which online DDL is unsafe. In MariaDB, a prepared branch holds no metadata
+// lock. Online DDL waits for its InnoDB locks instead, but misses its writes unless it has locked the first partition.
+func (s Server) checkPartitionedTables(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
+	if !s.MariaDB {
+		return nil
+	}
+
+	tables, err := column(ctx, db, "SELECT table_name FROM information_schema.tables"+
+		" WHERE table_schema = ? AND create_options LIKE '%partitioned%' ORDER BY 1", s.Database)
+	f.Check(len(tables) == 0, pb.Finding_ADVICE, "partitioned tables", "none",
+		strings.Join(tables, ", ")+": in MariaDB, online DDL on a partitioned table can silently lose committed writes of XA transactions",
+		"if distributed transactions write such a table, add LOCK=SHARED to every ALTER TABLE or CREATE INDEX that rebuilds or indexes it, "+
+			"and replace OPTIMIZE TABLE with ALTER TABLE … FORCE, LOCK=SHARED")
+	return err
 }
 
 // trustedUsers says who can split a transaction on MariaDB.

@@ -184,7 +184,7 @@ func (p *planner) checkServer(ctx context.Context) error {
 		return err
 	}
 	findings := p.server.CheckSettings(variables)
-	err = checkBinlogReaders(ctx, p.conn, &findings)
+	err = errors.Join(p.server.checkPartitionedTables(ctx, p.conn, &findings), checkBinlogReaders(ctx, p.conn, &findings))
 	p.Note(findings)
 	return err
 }
