@@ -11,7 +11,7 @@
 // The Store runs the work in an XA transaction, and commits it when the cluster has decided. Several processes may
 // serve the same participant.
 //
-// The Store opens its own connections. With a Work and the default Options, the server needs max_connections of at least 73.
+// The Store opens its own connections. With a Work and the default Options, the server needs max_connections of at least 43.
 //
 // The journal, the participant's record of each transaction, is in a second database, which it uses through a role. If
 // these are missing, the error of Open has the statements that an administrator must run. docs/operate/databases.md in the

@@ -203,7 +203,10 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	m.plain, _ = mysql.NewConnector(control) // pool has reported the error
 	m.poller = pool(control, pollConnections, pollConnections, connector{isolation: "READ UNCOMMITTED"})
 	m.poller.SetConnMaxIdleTime(controlIdleTime)
-	m.branches = pool(branches, m.sizes.maxBranches, m.sizes.maxBranches, connector{oneUse: true}) // each branch needs an attempt
+
+	// The limiter bounds the running branches. The pool also counts connections that are being closed, and must not be
+	// full: database/sql opens the connections for waiting callers one at a time.
+	m.branches = pool(branches, 2*m.sizes.maxBranches, m.sizes.maxBranches, connector{oneUse: true})
 	if err != nil {
 		return myschema.ErrDSN
 	}

@@ -3,13 +3,11 @@ package databases
 import (
 	"database/sql"
 	"errors"
-	"fmt"
 	"os/exec"
 	"path"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -92,38 +90,25 @@ func (w *fixture) settleManually(kind, id, verb string) {
 		dbs[pg].execute(w.T, verb+" PREPARED '"+list[0]+"'")
 		return
 	}
-	detach(w.T, id)
-	// Just after the session ends, MariaDB may return XAER_NOTA, or succeed without effect.
-	eventually.True(w.T, "the branch is settled by hand", func() bool {
-		if _, err := dbs[maria].ExecContext(within(w.T), "XA "+verb+" "+list[0]); err != nil && !strings.Contains(err.Error(), "XAER_NOTA") {
-			w.T.Fatal(err)
-		}
-		return len(w.preparedOf(kind, id)) == 0
+
+	// The server lists a branch just before its XA PREPARE ends. The agent then closes the branch's session.
+	session := sessionOf(w.T, id)
+	eventually.True(w.T, "the branch's session has ended", func() bool {
+		err := mariaDB.Admin().QueryRowContext(within(w.T), "SELECT 1 FROM information_schema.processlist WHERE id = ?", session).Scan(new(int))
+		return errors.Is(err, sql.ErrNoRows)
 	})
+	dbs[maria].execute(w.T, "XA "+verb+" "+list[0])
 }
 
-// detach kills the session of a prepared branch and waits until another session can safely settle the branch.
-func detach(t testing.TB, id string) {
+// sessionOf returns the session that has prepared a branch in MariaDB.
+func sessionOf(t testing.TB, id string) (session int64) {
 	t.Helper()
 	ctx := within(t)
-	var session int64
 	tx, err := mariaDB.Admin().BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted}) // the entry row is not committed yet
 	must(t, err)
 	journal := "concordat_" + path.Base(dbs[maria].dsn)
 	must(t, errors.Join(tx.QueryRowContext(ctx, "SELECT session FROM "+journal+".concordat_entry WHERE id = ?", id).Scan(&session), tx.Rollback()))
-	_, _ = mariaDB.Admin().ExecContext(ctx, fmt.Sprintf("KILL %d", session)) // it may have gone with its agent
-	gone := func(query string) func() bool {
-		return func() bool {
-			var n int
-			err := mariaDB.Admin().QueryRowContext(ctx, "SELECT COUNT(*) FROM information_schema."+query, session).Scan(&n)
-			return err == nil && n == 0
-		}
-	}
-	eventually.True(t, "the session has ended", gone("PROCESSLIST WHERE ID = ?"))
-	for left := gone("INNODB_TRX WHERE trx_mysql_thread_id = ?"); !left() && ctx.Err() == nil; {
-		time.Sleep(200 * time.Millisecond) // paces the polls: the table is refreshed only after 100 ms without a read
-	}
-	time.Sleep(200 * time.Millisecond) // paces the operator: the end of the detach is not observable
+	return session
 }
 
 // checkAndAcknowledge checks that alerts and the CLI show a heuristic outcome, and acknowledges it.

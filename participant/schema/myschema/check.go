@@ -144,7 +144,8 @@ func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
 		"STATEMENT: the agent cannot write under READ COMMITTED", "SET GLOBAL binlog_format = ROW")
 	if !s.MariaDB {
 		f.Check(isOn(v["xa_detach_on_prepare"]), advice, "xa_detach_on_prepare", "ON",
-			"OFF: only users with SESSION_VARIABLES_ADMIN can take part in interactive transactions", "SET PERSIST xa_detach_on_prepare = ON")
+			"OFF: only users with SESSION_VARIABLES_ADMIN can take part in interactive transactions, and submitted ones settle slowly",
+			"SET PERSIST xa_detach_on_prepare = ON")
 	}
 	return f
 }
