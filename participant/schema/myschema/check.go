@@ -99,9 +99,9 @@ func (s Server) checkPartitionedTables(ctx context.Context, db Querier, f *sqlbr
 	tables, err := column(ctx, db, "SELECT table_name FROM information_schema.tables"+
 		" WHERE table_schema = ? AND create_options LIKE '%partitioned%' ORDER BY 1", s.Database)
 	f.Check(len(tables) == 0, pb.Finding_ADVICE, "partitioned tables", "none",
-		strings.Join(tables, ", ")+": in MariaDB, online DDL on a partitioned table can silently lose committed writes of XA transactions",
-		"if distributed transactions write such a table, add LOCK=SHARED to every ALTER TABLE or CREATE INDEX that rebuilds or indexes it, "+
-			"and replace OPTIMIZE TABLE with ALTER TABLE … FORCE, LOCK=SHARED")
+		strings.Join(tables, ", ")+": in MariaDB, online DDL on a partitioned table can silently lose the writes of distributed transactions",
+		"if those write such a table, never run OPTIMIZE or mysqlcheck --optimize on it, and give ALTER TABLE and CREATE INDEX "+
+			"either ALGORITHM=INSTANT or LOCK=SHARED, which blocks writes; see docs/operate/maintenance.md")
 	return err
 }
 
