@@ -43,9 +43,16 @@ func (s *source) test() bool { return strings.HasSuffix(s.path, "_test.go") }
 
 func (s *source) line(n ast.Node) int { return s.set.Position(n.Pos()).Line }
 
+// parsed is the result of the first call of sources. The tests of this package do not run in parallel.
+var parsed []*source
+
 // sources returns the files that git tracks or would add, except generated files, pictures and test data.
 func sources(t *testing.T) (list []*source) {
 	t.Helper()
+	if parsed != nil {
+		return slices.Clone(parsed)
+	}
+
 	out, err := exec.Command("git", "-C", root, "ls-files", "--cached", "--others", "--exclude-standard").Output()
 	if err != nil {
 		t.Fatal(err)
@@ -60,6 +67,7 @@ func sources(t *testing.T) (list []*source) {
 			list = append(list, s)
 		}
 	}
+	parsed = slices.Clone(list)
 	return list
 }
 
