@@ -210,7 +210,7 @@ func newAgentPostgresCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "postgres --name NAME --dsn URL --listen host:port",
 		Short: "Run an agent for a PostgreSQL database",
-		Long: `Run an agent for a PostgreSQL database (14 or newer, with max_prepared_transactions above
+		Long: `Run an agent for a PostgreSQL database (a supported version, with max_prepared_transactions above
 0). It commits or rolls back prepared branches according to the cluster's decisions. Use
 this command only to run an agent as a separate process; nodes can host agents with
 'concordat server --databases-file'.
@@ -235,8 +235,8 @@ func newAgentMySQLCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mysql --name NAME --dsn DSN --listen host:port",
 		Short: "Run an agent for a MariaDB or MySQL database",
-		Long: `Run an agent for a MariaDB (10.5 or newer, without Galera) or MySQL (8.0.30 or newer)
-database. It commits or rolls back prepared branches according to the cluster's decisions.
+		Long: `Run an agent for a database on a supported version of MariaDB (without Galera) or MySQL.
+It commits or rolls back prepared branches according to the cluster's decisions.
 Use this command only to run an agent as a separate process; nodes can host agents with
 'concordat server --databases-file'.
 

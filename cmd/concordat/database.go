@@ -86,6 +86,9 @@ agents and libraries. It never downgrades a schema, and never changes a password
 	flags.StringArrayVar(&s.settings, "setting", nil, "`NAME=SCOPE` of a PostgreSQL setting that functions or triggers change: transaction (as by SET LOCAL) or session (as by SET); repeatable")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
 	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "proceed even if a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
+	flags.StringArrayVar(&s.options.AllowUntestedMariaDB, "allow-untested-mariadb", nil, "release `series` of MariaDB, such as 12.3, to allow although it is untested and may lose writes; stored in the database; repeatable")
+	flags.BoolVar(&s.options.AllowPartitionedTables, "allow-partitioned-tables", false, "proceed even if a MariaDB database has partitioned tables, on which online DDL can lose writes; stored in the database")
+	flags.BoolVar(&s.options.AllowUnsafeDDL, "allow-unsafe-ddl", false, "proceed on MariaDB 11.8.10 or later, where online DDL on any table can lose writes; stored in the database")
 	return asAdministrator(cmd, s.run)
 }
 

@@ -342,6 +342,15 @@ groups:
           description: It locks one of the agent's tables while it waits for a prepared branch.
           action: Run 'concordat alerts list' for the session and the SQL that cancels its statement.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#blocked
+      - alert: concordat_unsupported_server
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="unsupported_server"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The database server of {{ $labels.participant }} in cluster {{ $labels.cluster }} is unsupported.
+          description: Its version or configuration could lose committed writes, so new branches are refused. Prepared branches are still settled.
+          action: Run 'concordat doctor', which says how to correct the server.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#unsupported_server
       - alert: concordat_nodes
         expr: max by (cluster, participant) (concordat_participant_alerts{kind="nodes"}) > 0
         for: 30s

@@ -1,4 +1,4 @@
-// Package mysql makes a MariaDB (10.5 or newer) or MySQL (8.0.30 or newer) database a participant. It needs a direct
+// Package mysql makes a MariaDB or MySQL database a participant. It needs a version that the README lists, and a direct
 // connection, without a pooler.
 //
 // This API is unstable: any release may change it (docs/reference/compatibility.md).

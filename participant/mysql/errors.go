@@ -91,7 +91,7 @@ func classOf(e *mysql.MySQLError) class {
 		return class{pb.Reason_CONSTRAINT, noRetry}
 	case "21", "22", "42":
 		return class{pb.Reason_INVALID, noRetry}
-	case "0A", "25":
+	case "0A", "25", "YC": // YC is the class of Concordat's own errors
 		return class{pb.Reason_UNSUPPORTED, noRetry}
 	case "45": // SIGNAL
 		return class{pb.Reason_APPLICATION, noRetry}

@@ -140,15 +140,20 @@ func (m *manager) loadState(ctx context.Context, ref resource.Ref) (s snapshot, 
 }
 
 // read returns the snapshot of id, given its prepared branches.
-func (m *manager) read(ctx context.Context, id string, held []resource.Ref) (s snapshot, err error) {
+func (m *manager) read(ctx context.Context, id string, held []resource.Ref) (snapshot, error) {
+	return m.readWith(ctx, id, held, "")
+}
+
+// readWith is read, and scans further columns into dest in the same round trip. columns begins with a comma.
+func (m *manager) readWith(ctx context.Context, id string, held []resource.Ref, columns string, dest ...any) (s snapshot, err error) {
 	var entry, overlay []byte
+	dest = append([]any{&s.floor.Generation, &s.floor.Term, &s.floor.Sequence, &entry, &s.result, &overlay, &s.closed}, dest...)
 	err = m.control.QueryRowContext(ctx, "SELECT p.floor_generation, p.floor_term, p.floor_sequence, e.body, COALESCE(LENGTH(e.result), 0), o.body, (w.closed = w.instance) IS TRUE"+
-		" FROM concordat_participant p"+
+		columns+" FROM concordat_participant p"+
 		" LEFT JOIN concordat_owner w ON w.participant = p.name"+
 		" LEFT JOIN concordat_entry e ON e.participant = p.name AND e.id = ?"+
 		" LEFT JOIN concordat_overlay o ON o.participant = p.name AND o.id = ?"+
-		" WHERE p.name = ?", id, id, m.options.Name).
-		Scan(&s.floor.Generation, &s.floor.Term, &s.floor.Sequence, &entry, &s.result, &overlay, &s.closed)
+		" WHERE p.name = ?", id, id, m.options.Name).Scan(dest...)
 	if err == nil {
 		s.View, err = sqlbranch.Decode(id, entry, overlay, held...)
 	}

@@ -19,9 +19,14 @@ import (
 func (a *application) startRebuild(table string) (result func() error) {
 	a.Helper()
 	admin := connect(a, mariaDB.AdminDSN(a.options.Name)+"?innodb_lock_wait_timeout=600")
+	rebuild := "ALTER TABLE " + table + " FORCE"
+	if !a.m.server.HasSafeOnlineDDL() {
+		rebuild += ", LOCK=SHARED"
+	}
+
 	ended := make(chan error, 1)
 	go func() {
-		_, err := admin.ExecContext(branchtest.Context(a), "ALTER TABLE "+table+" FORCE")
+		_, err := admin.ExecContext(branchtest.Context(a), rebuild)
 		ended <- err
 	}()
 
@@ -39,7 +44,7 @@ func TestMaintenanceDoesNotBlockApplicationBranches(t *testing.T) {
 	mustExec(t, c, "CALL concordat_hold_branch()")
 	mustExec(t, c, prepareSteps(held, false)...)
 
-	for _, table := range []string{"migration", "participant", "owner", "overlay"} { // no branch has locked these
+	for _, table := range []string{"migration", "participant", "owner", "overlay", "allowed"} { // no branch has locked these
 		must(t, execOn(branchtest.Context(t), mariaDB.Admin(), "ALTER TABLE "+a.m.server.Table("concordat_"+table)+" FORCE"))
 	}
 	markersRebuilt, countsRebuilt := a.startRebuild(a.m.server.Table("concordat_marker")), a.startRebuild("counts")
@@ -188,9 +193,14 @@ func delayEndOfSession(t *testing.T, conn *sql.Conn) {
 func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
 	t.Parallel()
 	const partitioned = "PARTITION BY HASH (k) PARTITIONS 2"
+	rebuild, index := "OPTIMIZE TABLE t", "CREATE INDEX i ON t (n)"
+	if !newApplication(t).m.server.HasSafeOnlineDDL() {
+		rebuild, index = "ALTER TABLE t FORCE, LOCK=SHARED", index+" LOCK=SHARED"
+	}
+
 	for _, test := range []struct{ layout, statement string }{
-		{"", "OPTIMIZE TABLE t"},
-		{"", "CREATE INDEX i ON t (n)"},
+		{"", rebuild},
+		{"", index},
 		{"", "ALTER TABLE t MODIFY n BIGINT"},
 		{partitioned, "ALTER TABLE t FORCE" + either(", LOCK=SHARED", "")},
 		{partitioned, "CREATE INDEX i ON t (n)" + either(" LOCK=SHARED", "")},
@@ -220,4 +230,20 @@ func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The end of a session detaches its branch too, but unsafely (I2). Whether that loses a row depends on timing, so this
+// test looks at the session while it is still open.
+func TestPrepareDetachesTheBranch(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	s, err := a.m.start(t.Context(), next(plain("SELECT 1")).Ref)
+	must(t, err)
+	defer s.destroy()
+	mustExec(t, s.conn, "INSERT INTO counts VALUES ('detached', 1)")
+
+	_, err = s.prepare(t.Context())
+	must(t, err)
+	mustExec(t, mariaDB.Admin(), "XA COMMIT "+s.xid)
+	mustCount(t, a.db, "detached", 1)
 }

@@ -200,7 +200,7 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 		return e, err
 	}
 	// The row is locked now, and the control connection still sees its previous version.
-	seen, err := m.read(ctx, w.ID, nil)
+	seen, unsupported, err := m.readForNewBranch(ctx, w.ID)
 	if err != nil {
 		return e, err
 	}
@@ -212,6 +212,9 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	}
 	if v := seen.Entry.OnPrepare(w.Ref, seen.floor); v.Step != resource.Execute {
 		return e, resource.Abort(v.Code, "%s", v.Reason)
+	}
+	if unsupported != "" {
+		return e, resource.Abort(pb.Reason_UNSUPPORTED, "%s", unsupported)
 	}
 	return seen.Entry, nil
 }

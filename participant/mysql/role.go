@@ -59,7 +59,7 @@ func (m *manager) diagnoseCallers(ctx context.Context, s *session, f *sqlbranch.
 	// The server lists a table if the session has any privilege on it, or on one of its columns.
 	var reachable bool
 	err = s.conn.QueryRowContext(ctx, "SELECT COUNT(*) > 0 FROM information_schema.tables WHERE table_schema = ?"+
-		" AND table_name NOT IN ('concordat_owner', 'concordat_marker')", m.server.Journal()).Scan(&reachable)
+		" AND table_name NOT IN ('concordat_owner', 'concordat_allowed', 'concordat_marker')", m.server.Journal()).Scan(&reachable)
 	f.Check(!reachable, pb.Finding_BROKEN, "journal", "denied to callers", "callers could reach the journal", revoke(m.server.Journal()))
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
 // finishTimeout bounds XA statements. They ignore cancellation, which would leave their result unknown.
@@ -73,7 +74,7 @@ func rawConn(c *sql.Conn) (raw *conn) {
 // branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 	if s.m.server.MariaDB {
-		if err := execOn(ctx, s.conn, "SET SESSION pseudo_slave_mode = 1"); err != nil {
+		if err := execOn(ctx, s.conn, myschema.SQLDetachOnPrepare()); err != nil {
 			return false, err
 		}
 	}

@@ -246,8 +246,6 @@ END`
 
 // leaveInMariaDB changes state that MySQL does not let a branch change.
 const leaveInMariaDB = `SET tx_isolation = 'READ-UNCOMMITTED';
-	CREATE TEMPORARY TABLE item (id INT);
-	INSERT INTO item VALUES (1);
 	EXECUTE IMMEDIATE 'USE information_schema';`
 
 // sessionState reads what leaveState changes, and every other variable of the session.

@@ -23,7 +23,7 @@ const (
 	warnHorizon = 10_000           // transactions whose dead rows a session keeps from vacuum
 )
 
-const sqlServerSettings = `SELECT current_setting('server_version'), current_setting('max_prepared_transactions')::int, current_setting('max_connections')::int,
+const sqlServerSettings = `SELECT current_setting('max_prepared_transactions')::int, current_setting('max_connections')::int,
 	(SELECT reset_val FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'), current_setting('fsync') = 'on', current_setting('full_page_writes') = 'on', pg_is_in_recovery(),
 	(SELECT reset_val::float8 / 1000 FROM pg_catalog.pg_settings WHERE name = 'idle_in_transaction_session_timeout'),
 	(SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user),
@@ -107,14 +107,13 @@ func checkVacuum(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) err
 func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	var f sqlbranch.Findings
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
-		var version, durability string
+		var durability string
 		var capacity, connections int
 		var fsync, pages, standby, super, signals bool
 		var idle float64
-		if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&version, &capacity, &connections, &durability, &fsync, &pages, &standby, &idle, &super, &signals); err != nil {
+		if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&capacity, &connections, &durability, &fsync, &pages, &standby, &idle, &super, &signals); err != nil {
 			return fmt.Errorf("read the server's settings: %w", err)
 		}
-		f.Check(true, pb.Finding_FINE, "version", "PostgreSQL "+version, "", "")
 		f.Check(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
 			"use the primary's address, or list several hosts with target_session_attrs=read-write")
 		f.Check(fsync && pages, pb.Finding_BROKEN, "fsync", "prepared transactions are durable", "fsync or full_page_writes is off: a machine crash may lose prepared branches",

@@ -77,6 +77,13 @@ type Options struct {
 	Settings map[string]string
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
 	AllowPublished bool
+	// AllowUntestedMariaDB lists release series, such as "12.3", on which branches may run although Concordat has not been
+	// tested with them. The database stores this consent, which may precede an upgrade.
+	AllowUntestedMariaDB []string
+	// AllowPartitionedTables accepts the restrictions of MariaDB's partitioned tables. The database stores this consent too.
+	AllowPartitionedTables bool
+	// AllowUnsafeDDL accepts the same restrictions for all tables, on the releases of MariaDB that need them. It is stored too.
+	AllowUnsafeDDL bool
 }
 
 // Plan is what setup has found, and what it will do.

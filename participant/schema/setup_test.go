@@ -229,7 +229,7 @@ func TestAdministratorWithAListOfPrivileges(t *testing.T) {
 	d.do(d.root, "CREATE USER $DB_customer IDENTIFIED BY '"+myServer.Password()+"'",
 		`GRANT SELECT, INSERT, UPDATE, DELETE, CREATE, DROP, RELOAD, PROCESS, REFERENCES, INDEX, ALTER, SHOW DATABASES, CREATE TEMPORARY TABLES,
 		LOCK TABLES, EXECUTE, REPLICATION SLAVE, REPLICATION CLIENT, CREATE VIEW, SHOW VIEW, CREATE ROUTINE, ALTER ROUTINE, CREATE USER, EVENT, TRIGGER
-		/*!80000 , XA_RECOVER_ADMIN, ROLE_ADMIN */ ON *.* TO $DB_customer WITH GRANT OPTION`)
+		/*M!110800 , BINLOG REPLAY */ /*!80000 , XA_RECOVER_ADMIN, ROLE_ADMIN */ ON *.* TO $DB_customer WITH GRANT OPTION`)
 	before := d.text(d.root, d.catalog())
 
 	d.commit(d.setUpAndServe(), d.prepare())
@@ -302,20 +302,4 @@ func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {
 
 	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost")
 	d.mentions(d.plan().Warnings, "readers of the binary log: $DB@")
-}
-
-// The agent's user cannot read the application's tables, and must still find them.
-func TestPartitionedTablesAreNamed(t *testing.T) {
-	if myServer.IsMySQL() {
-		t.Skip("in MySQL, a prepared branch keeps its metadata locks")
-	}
-	t.Parallel()
-	d := newMySQL(t)
-	a := d.setUpAndServe()
-	d.mentions(d.finding(a, "partitioned tables"), "FINE")
-
-	d.do(d.root, "CREATE TABLE $DB.events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
-
-	d.mentions(d.finding(a, "partitioned tables"), "ADVICE events:")
-	d.mentions(d.plan().Warnings, "partitioned tables: events:", "LOCK=SHARED")
 }

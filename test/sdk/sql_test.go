@@ -117,6 +117,10 @@ var sqlCases = []Case{
 		c.Script(create, Transaction(x.Add(2), insert), Exec("a", "DROP TABLE "+table)).OK()
 		x.Is(102)
 	}},
+	{Name: "SQL/a branch cannot leave a temporary table behind", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
+		x, y := c.Rows()
+		c.Request(y.Add(1), x.Add(1), Exec("a", "CREATE TEMPORARY TABLE "+Unique("t")+" SELECT 1 AS n")).Fails(Any, "emporary table")
+	}},
 	{Name: "SQL/what PostgreSQL cannot prepare is an error", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for statement, word := range map[string]string{
 			"NOTIFY orders": "NOTIFY", "CREATE TEMP TABLE t (n int) ON COMMIT DROP": "temporary", "DECLARE c CURSOR WITH HOLD FOR SELECT 1": "WITH HOLD",

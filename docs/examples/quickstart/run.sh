@@ -44,7 +44,7 @@ find_postgres() {
 		done
 	fi
 	if ! command -v pg_ctl >/dev/null; then
-		echo "The quickstart needs PostgreSQL 14 or newer: see docs/start/setup.md#create-the-databases" >&2
+		echo "The quickstart needs PostgreSQL: see docs/start/setup.md#create-the-databases" >&2
 		exit 1
 	fi
 }

@@ -7,9 +7,11 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/go-sql-driver/mysql"
 
@@ -38,14 +40,40 @@ func StartMariaDB(ctx context.Context, options ...string) (*MariaDB, error) {
 	if err != nil {
 		return nil, err
 	}
+	version, err := versionOf(ctx, program)
+	if err != nil {
+		return nil, err
+	}
+	if version.CopiesTablesOnline() { // as setup advises; the caller's options take precedence
+		options = append([]string{"--old-mode=UTF8_IS_UTF8MB3," + myschema.LockingCopyMode}, options...)
+	}
+
 	const redoLog = "--innodb-log-file-size=16M"
 	return Flavor{
 		Name:    "MariaDB",
 		Install: []string{install, redoLog, "--auth-root-authentication-method=normal", "--skip-test-db"},
-		Serve:   append([]string{program, redoLog, "--performance-schema=off"}, options...),
+		Serve:   append([]string{program, redoLog, "--performance-schema=off", "--skip-ssl"}, options...), // since 11.4, each start would generate a key
 		DropAccounts: "DELETE FROM mysql.global_priv WHERE User IN ('', 'root');\n" +
 			"DELETE FROM mysql.proxies_priv WHERE User IN ('', 'root');\nFLUSH PRIVILEGES;\n",
 	}.Start(ctx)
+}
+
+// InstalledMariaDB returns the version of the server that StartMariaDB starts.
+func InstalledMariaDB(ctx context.Context) (myschema.Server, error) {
+	program, _, err := findMariaDB()
+	if err != nil {
+		return myschema.Server{}, err
+	}
+	return versionOf(ctx, program)
+}
+
+func versionOf(ctx context.Context, program string) (myschema.Server, error) {
+	out, err := exec.CommandContext(ctx, program, "--no-defaults", "--version").Output()
+	if err != nil {
+		return myschema.Server{}, fmt.Errorf("%s --version: %w", program, err)
+	}
+	_, version, _ := strings.Cut(string(out), " Ver ")
+	return myschema.ParseVersion(version)
 }
 
 // Start initializes and starts a server whose only account is root, with a password.
@@ -139,13 +167,15 @@ func (m *MariaDB) NewDatabase(ctx context.Context) (string, error) {
 	return name, m.Setup(ctx, name, schema.Options{AgentUser: name, AppUsers: []string{name}})
 }
 
-// Setup does what 'concordat database setup' does.
+// Setup does what 'concordat database setup --allow-unsafe-ddl' does.
 func (m *MariaDB) Setup(ctx context.Context, database string, options schema.Options) error {
 	admin, err := myschema.Connect(ctx, m.AdminDSN(database), myschema.Current)
 	if err != nil {
 		return err
 	}
 	defer admin.Close()
+
+	options.AllowUnsafeDDL = true
 	return schema.Setup(ctx, admin, options)
 }
 

@@ -24,12 +24,13 @@ import (
 
 // Alert kinds, used as the gauge's label.
 const (
-	alertInDoubt     = "in_doubt"      // prepared longer than AlertAfter
-	alertSettle      = "settle"        // decided, but failing to settle for longer than AlertAfter
-	alertBlocked     = "blocked"       // a statement that waits for an overdue branch locks a table of the agent
-	alertLost        = "lost_decision" // prepared, and the cluster does not know the decision; see lostCauses
-	alertCertificate = "certificate"   // it expires soon, or its file cannot be reloaded
-	alertNodes       = "nodes"         // a leader calls, but the participant has reached no node since its start
+	alertInDoubt     = "in_doubt"           // prepared longer than AlertAfter
+	alertSettle      = "settle"             // decided, but failing to settle for longer than AlertAfter
+	alertBlocked     = "blocked"            // a statement that waits for an overdue branch locks a table of the agent
+	alertUnsupported = "unsupported_server" // the database refuses new branches because of its server's version or settings
+	alertLost        = "lost_decision"      // prepared, and the cluster does not know the decision; see lostCauses
+	alertCertificate = "certificate"        // it expires soon, or its file cannot be reloaded
+	alertNodes       = "nodes"              // a leader calls, but the participant has reached no node since its start
 )
 
 // alertTexts describe each kind and its remedy. The summary follows the participant's name.
@@ -37,6 +38,7 @@ var alertTexts = map[string]struct{ summary, action string }{
 	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach, and no alert lost_commits for it"},
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
 	alertBlocked:     {" is blocked by a statement that waits for a prepared branch", "cancel the statement as the database's administrator, and repeat it when the branch is settled; do not settle the branch by hand"},
+	alertUnsupported: {" refuses new branches, because its database server is unsupported", "correct the server as 'concordat doctor' advises; transactions then resume without a command, and prepared branches are settled meanwhile"},
 	alertLost:        {" has prepared branches whose decision the cluster does not know", settleByHand},
 	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster status' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},
@@ -89,7 +91,7 @@ type alerts struct {
 }
 
 type alertedBranch struct {
-	ref    resource.Ref // zero for alertBlocked, alertNodes and alertCertificate; see alertRef for an application branch
+	ref    resource.Ref // zero if the alert is about no branch; see alertRef for an application branch
 	cause  string       // of its condition
 	since  time.Time
 	failed uint64
@@ -109,7 +111,7 @@ func transactionOf(ref resource.Ref) (id string, fields []any) {
 }
 
 // maxErrorText limits the error quoted in an alert, in bytes.
-const maxErrorText = 300
+const maxErrorText = 500
 
 func newAlerts(name string, log hclog.Logger, m *metrics, doubt *inDoubtSet) *alerts {
 	a := &alerts{name: name, log: log, gauge: m.alerts, doubt: doubt, active: map[string]map[string]*alertedBranch{}}

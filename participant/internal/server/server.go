@@ -131,6 +131,9 @@ func (s *Server) startLoops() {
 	if db, ok := s.rm.(sqldb.BlockerFinder); ok {
 		s.spawn(func(ctx context.Context) { s.blockerLoop(ctx, db) })
 	}
+	if db, ok := s.rm.(sqldb.SupportChecker); ok {
+		s.spawn(func(ctx context.Context) { s.supportLoop(ctx, db) })
+	}
 
 	notifier := &alerting.Notifier{
 		URL: s.cfg.AlertWebhook, Transport: s.cfg.AlertTransport, Repeat: s.cfg.AlertRepeat, Alerts: s.alerts.list,

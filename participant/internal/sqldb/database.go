@@ -96,6 +96,13 @@ type SessionEnder interface {
 	EndExpired(ctx context.Context) (sessions []uint64, err error)
 }
 
+// SupportChecker is an optional interface for a Database whose server can become unsupported while it is in use, through
+// an upgrade, a failover or a changed setting. The database then refuses new branches by itself, and still settles prepared ones.
+type SupportChecker interface {
+	// CheckSupport says why new branches are refused, and how to correct that. The result is empty if they are accepted.
+	CheckSupport(ctx context.Context) (problem string, err error)
+}
+
 // BlockerFinder is an optional interface for a Database in which a statement that waits for a prepared branch can keep
 // the agent from settling that branch: see the exceptions of P17.
 type BlockerFinder interface {

@@ -7,6 +7,7 @@ package myschema
 
 import (
 	"context"
+	"database/sql"
 	"embed"
 	"errors"
 	"fmt"
@@ -58,8 +59,8 @@ func (s Server) Verify(ctx context.Context, db Querier) error {
 	return Current.Fits(installed)
 }
 
-// Diagnose adds findings about the schema, and about the server's other users.
-func (s Server) Diagnose(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
+// Diagnose adds findings about the schema, the server's other users, and its known bugs.
+func (s Server) Diagnose(ctx context.Context, db *sql.DB, f *sqlbranch.Findings) error {
 	installed, err := s.readInstalled(ctx, db)
 	if err == nil {
 		err = Current.Fits(installed)
@@ -85,24 +86,23 @@ func (s Server) Diagnose(ctx context.Context, db Querier, f *sqlbranch.Findings)
 		// No setting changes this, so it is no advice that an operator could follow.
 		trusted, err := trustedUsers(ctx, db)
 		f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
+
+		if err := s.diagnoseDefiner(ctx, db, f); err != nil {
+			return err
+		}
 	}
-	return errors.Join(s.checkPartitionedTables(ctx, db, f), checkBinlogReaders(ctx, db, f))
+
+	allowed, err := s.readAllowed(ctx, db)
+	if err != nil {
+		return err
+	}
+	return s.checkKnownBugs(ctx, db, allowed, f)
 }
 
-// checkPartitionedTables names the tables on which online DDL is unsafe. In MariaDB, a prepared branch holds no metadata
-// lock. Online DDL waits for its InnoDB locks instead, but misses its writes unless it has locked the first partition.
-func (s Server) checkPartitionedTables(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
-	if !s.MariaDB {
-		return nil
-	}
-
-	tables, err := column(ctx, db, "SELECT table_name FROM information_schema.tables"+
-		" WHERE table_schema = ? AND create_options LIKE '%partitioned%' ORDER BY 1", s.Database)
-	f.Check(len(tables) == 0, pb.Finding_ADVICE, "partitioned tables", "none",
-		strings.Join(tables, ", ")+": in MariaDB, online DDL on a partitioned table can silently lose the writes of distributed transactions",
-		"if those write such a table, never run OPTIMIZE or mysqlcheck --optimize on it, and give ALTER TABLE and CREATE INDEX "+
-			"either ALGORITHM=INSTANT or LOCK=SHARED, which blocks writes; see docs/operate/maintenance.md")
-	return err
+// checkKnownBugs adds the findings about the server's two-phase commit that setup and doctor share. None of them keeps an
+// agent from starting. allowed has the rows of concordat_allowed.
+func (s Server) checkKnownBugs(ctx context.Context, db Querier, allowed []string, f *sqlbranch.Findings) error {
+	return errors.Join(s.checkSupport(ctx, db, allowed, f), s.checkTables(ctx, db, allowed, f), s.checkBinlogReaders(ctx, db, f))
 }
 
 // trustedUsers says who can split a transaction on MariaDB.
@@ -112,25 +112,26 @@ func trustedUsers(ctx context.Context, db Querier) (string, error) {
 }
 
 // checkBinlogReaders names the sessions that stream the binary log. The server cannot tell a replica from another program.
-func checkBinlogReaders(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
+func (s Server) checkBinlogReaders(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
+	forReplicas := "A replica must not filter out " + s.Journal()
+	if s.MariaDB {
+		forReplicas += ", and must be checked after each crash of its primary"
+	}
+
 	readers, err := column(ctx, db, "SELECT CONCAT(user, '@', host) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%' ORDER BY 1")
 	f.Check(len(readers) == 0, pb.Finding_ADVICE, "readers of the binary log", "none is connected",
 		strings.Join(readers, ", ")+": the log has a branch's rows from its prepare on, and tools such as gh-ost and Debezium may apply them even if it is rolled back",
-		"replicas are safe; keep other readers away from tables that distributed transactions write")
+		"keep such tools away from tables that distributed transactions write. "+forReplicas+" (see "+schema.BugsPage+")")
 	return err
 }
 
-// CheckSettings checks the server's version and global variables.
+// CheckSettings checks the server's global variables. An agent does not start if a finding is BROKEN.
 func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
 	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
 	flush := v["innodb_flush_log_at_trx_commit"]
 
-	// Before these versions, MariaDB rolled a prepared branch back when its session ended, and XA in MySQL was not safe against crashes.
-	if s.MariaDB && !s.atLeast(10, 5) || !s.MariaDB && !s.atLeast(8, 0, 30) {
-		f.Check(false, broken, "version", "", s.Version+" may lose prepared branches", "upgrade the server to MariaDB 10.5 or MySQL 8.0.30, or newer")
-	} else {
-		f.Check(!s.CrashesInXARecover(), advice, "version", s.Version,
-			s.Version+": XA RECOVER, which the participant runs every few seconds, has crashed MySQL 9.6.0 under load", "use MySQL 8.4")
+	if !s.MariaDB {
+		checkMySQLVersion(v["version"], &f)
 	}
 
 	f.Check(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera")
@@ -148,6 +149,19 @@ func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
 			"SET PERSIST xa_detach_on_prepare = ON")
 	}
 	return f
+}
+
+func checkMySQLVersion(version string, f *sqlbranch.Findings) {
+	s, _ := ParseVersion(version) // an unreadable version counts as too old
+	switch {
+	case !s.atLeast(8, 0, 30):
+		f.Check(false, pb.Finding_BROKEN, "version", "", "MySQL "+version+" can lose prepared branches in a crash, as can all releases before 8.0.30",
+			fmt.Sprintf("upgrade to the latest release of a tested series (%s)", schema.MySQL))
+	case s.CrashesInXARecover():
+		schema.MySQL.WarnIfUntested(f, s.Series(), version, "XA RECOVER, which the agent runs, has crashed MySQL 9.6.0 under load")
+	default:
+		schema.MySQL.WarnIfUntested(f, s.Series(), version, "its XA may have unknown bugs")
+	}
 }
 
 func isOn(value string) bool { return value == "ON" || value == "1" }

@@ -6,25 +6,60 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-func TestSupportedVersions(t *testing.T) {
+func TestVersionsOfMySQL(t *testing.T) {
 	for want, versions := range map[pb.Finding_Level][]string{
-		pb.Finding_BROKEN: {"10.4.32-MariaDB", "5.5.5-10.3.1-MariaDB-log", "5.7.44-log", "8.0.29"},
-		pb.Finding_FINE:   {"10.5.0-MariaDB", "10.11.19-MariaDB-0+deb12u1", "11.4.2-MariaDB", "8.0.30", "8.4.0-commercial"},
-		pb.Finding_ADVICE: {"9.6.0"},
+		pb.Finding_BROKEN: {"5.7.44-log", "8.0.29", "ten"},
+		pb.Finding_FINE:   {"8.0.30", "8.4.0-commercial", "8.4.99"},
+		pb.Finding_ADVICE: {"8.3.0", "9.6.0", "26.7.0"},
 	} {
 		for _, version := range versions {
-			s, err := parseVersion(version)
-			if got := s.CheckSettings(nil)[0]; err != nil || got.GetLevel() != want {
-				t.Errorf("%s: %v, %v; want %s", version, got, err, want)
+			if got := (Server{}).CheckSettings(map[string]string{"version": version})[0]; got.GetLevel() != want {
+				t.Errorf("%s: %v; want %s", version, got, want)
 			}
 		}
 	}
+}
 
-	if _, err := parseVersion("ten"); err == nil {
-		t.Error("an invalid version was accepted")
+func TestSupportOfMariaDB(t *testing.T) {
+	for support, want := range map[Support]string{
+		{"10.11.99-MariaDB-0+deb12u1", "", true}:                          "",
+		{"11.8.9-MariaDB", "UTF8_IS_UTF8MB3,LOCK_ALTER_TABLE_COPY", true}: "",
+		{"12.3.1-MariaDB", "LOCK_ALTER_TABLE_COPY", true}:                 "",
+
+		{"10.6.20-MariaDB", "", true}:                      "too old",
+		{"5.5.5-10.3.1-MariaDB-log", "", false}:            "too old",
+		{"11.4.2-MariaDB", "LOCK_ALTER_TABLE_COPY", false}: "--allow-untested-mariadb 11.4",
+		{"11.8.9-MariaDB", "LOCK_ALTER_TABLE_COPY", false}: "repeat 'concordat database setup'",
+		{"11.8.9-MariaDB", "UTF8_IS_UTF8MB3", true}:        "the line old_mode = UTF8_IS_UTF8MB3,LOCK_ALTER_TABLE_COPY ",
+		{"12.3.1-MariaDB", "", true}:                       "SET GLOBAL old_mode = 'LOCK_ALTER_TABLE_COPY';",
+	} {
+		if got := support.Problem(); !strings.Contains(got, want) || (got == "") != (want == "") {
+			t.Errorf("%v: got %q, want %q", support, got, want)
+		}
+	}
+}
+
+func TestUnsafeOnlineDDLNeedsConsent(t *testing.T) {
+	for _, c := range []struct {
+		version   string
+		isAllowed bool
+		want      pb.Finding_Level
+	}{
+		{"10.11.19", false, pb.Finding_FINE},
+		{"11.8.9", false, pb.Finding_FINE},
+		{"10.11.20", false, pb.Finding_ADVICE},
+		{"11.8.10", false, pb.Finding_BROKEN},
+		{"11.8.10", true, pb.Finding_ADVICE},
+	} {
+		s, err := ParseVersion(c.version + "-MariaDB")
+		var f sqlbranch.Findings
+		if s.checkOnlineDDL(c.isAllowed, &f); err != nil || f[0].GetLevel() != c.want {
+			t.Errorf("%v: %v, %v", c, f, err)
+		}
 	}
 }
 
@@ -47,7 +82,7 @@ func TestBothServersGetTheSameProcedures(t *testing.T) {
 		if want := strings.Count(routines, "END//"); len(list) != want {
 			t.Errorf("setup finds %d of %d procedures", len(list), want)
 		}
-		return list
+		return slices.DeleteFunc(list, func(signature string) bool { return strings.Contains(signature, restoreConnectionID) }) // only MariaDB needs it
 	}
 
 	if mariaDB, mySQL := signatures(Server{MariaDB: true}), signatures(Server{}); !slices.Equal(mariaDB, mySQL) {

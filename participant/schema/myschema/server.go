@@ -31,13 +31,13 @@ func ReadServer(ctx context.Context, db Querier) (Server, error) {
 	if err := db.QueryRowContext(ctx, "SELECT VERSION(), COALESCE(DATABASE(), ''), CURRENT_USER()").Scan(&version, &database, &user); err != nil {
 		return Server{}, err
 	}
-	s, err := parseVersion(version)
+	s, err := ParseVersion(version)
 	s.Database, s.User = database, parseAccount(user)
 	return s, err
 }
 
-// parseVersion parses VERSION(), such as 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB or 8.4.2.
-func parseVersion(version string) (Server, error) {
+// ParseVersion parses VERSION(), such as 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB or 8.4.2.
+func ParseVersion(version string) (Server, error) {
 	s := Server{Version: version, MariaDB: strings.Contains(strings.ToLower(version), "mariadb")}
 	if s.MariaDB {
 		version = strings.TrimPrefix(version, "5.5.5-") // for old clients
@@ -47,6 +47,9 @@ func parseVersion(version string) (Server, error) {
 	}
 	return s, nil
 }
+
+// Series returns the release series, such as 11.8.
+func (s Server) Series() string { return fmt.Sprintf("%d.%d", s.numbers[0], s.numbers[1]) }
 
 func (s Server) atLeast(numbers ...int) bool { return slices.Compare(s.numbers[:], numbers) >= 0 }
 

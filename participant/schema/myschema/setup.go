@@ -15,6 +15,7 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -183,8 +184,19 @@ func (p *planner) checkServer(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	findings := p.server.CheckSettings(variables)
-	err = errors.Join(p.server.checkPartitionedTables(ctx, p.conn, &findings), checkBinlogReaders(ctx, p.conn, &findings))
+	p.Note(p.server.CheckSettings(variables))
+	return nil
+}
+
+// checkKnownBugs refuses a server or a table that is known to lose writes, unless the administrator has allowed it.
+func (p *planner) checkKnownBugs(ctx context.Context) error {
+	allowed, err := p.planAllowed(ctx)
+	if err != nil {
+		return err
+	}
+
+	var findings sqlbranch.Findings
+	err = p.server.checkKnownBugs(ctx, p.conn, allowed, &findings)
 	p.Note(findings)
 	return err
 }
@@ -285,13 +297,16 @@ func (p *planner) planSchema(ctx context.Context) error {
 
 	updates, err := s.updateProcedures(ctx, p.conn, p.source)
 	p.Statements = append(p.Statements, updates...)
+	if err := cmp.Or(err, p.planDefiner(ctx, updates), p.checkKnownBugs(ctx)); err != nil {
+		return err
+	}
 
 	p.Add("UPDATE concordat_owner SET closed = NULL WHERE closed IS NOT NULL")
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
 		p.Add("INSERT IGNORE INTO concordat_participant (name, incarnation) VALUES ('%s', '%s')", name, rand.Text())
 	}
 	p.Add("USE %s", Quote(s.Database)) // a session in Concordat's database looks like an agent's
-	return err
+	return nil
 }
 
 // otherTables lists the tables in Concordat's database that are not its own.
@@ -375,6 +390,7 @@ func (p *planner) planGrants(ctx context.Context) error {
 	for _, app := range p.apps {
 		p.Add("GRANT EXECUTE ON %s TO %s", s.Table("*"), app)
 		p.Add("GRANT SELECT ON %s TO %s", s.Table("concordat_owner"), app)
+		p.Add("GRANT SELECT ON %s TO %s", s.Table("concordat_allowed"), app)
 		p.Add("GRANT SELECT, INSERT ON %s TO %s", s.Table("concordat_marker"), app)
 	}
 	return nil

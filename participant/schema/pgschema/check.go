@@ -168,7 +168,9 @@ func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (compl
 	}
 	holder.Diagnose(f)
 
-	checkTestedVersion(conn.PgConn().ParameterStatus("server_version"), f)
+	if err := checkKnownRisks(ctx, conn, f); err != nil {
+		return false, err
+	}
 	if err := checkAdvisoryLocks(ctx, conn, f); err != nil {
 		return false, err
 	}
@@ -185,15 +187,7 @@ const sqlObjectName = `left(regexp_replace(coalesce(pg_describe_object(catalog, 
 // objects are values of sqlObjectName, in any order and perhaps repeated.
 type objects []string
 
-// String lists the objects for a finding. It limits their number, because any role that may create a function can add some.
-func (o objects) String() string {
-	const limit = 20
-	names := slices.Compact(slices.Sorted(slices.Values(o)))
-	if len(names) > limit {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
-	}
-	return strings.Join(names, ", ")
-}
+func (o objects) String() string { return schema.ListNames(o) }
 
 // checkPublications looks for logical replication of Concordat's tables.
 func checkPublications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings, level pb.Finding_Level, then string) error {
@@ -210,20 +204,21 @@ func checkPublications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Finding
 	return nil
 }
 
-// minVersion is the oldest supported major version.
-const minVersion = 14 // for pg_terminate_backend with a timeout, client_connection_check_interval
+// checkKnownRisks adds the findings about the server's version and tables that setup and doctor share.
+func checkKnownRisks(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	checkTestedVersion(conn.PgConn().ParameterStatus("server_version"), f)
 
-// newestTestedVersion is the major version on which 'make soak PARTS=postgres-newest' runs.
-const newestTestedVersion = 18
+	var unlogged []string
+	err := conn.QueryRow(ctx, `SELECT ARRAY(SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r')`).Scan(&unlogged)
+	schema.UnloggedTables.Report(f, pb.Finding_ADVICE, unlogged)
+	return err
+}
 
-// checkTestedVersion warns of a server on which validate_branch has never been tested. version is such as "18.1" or "19beta2".
+// checkTestedVersion warns of an untested server. version is such as "18.1" or "19beta2".
 func checkTestedVersion(version string, f *sqlbranch.Findings) {
 	var major int
-	_, err := fmt.Sscanf(version, "%d", &major)
-
-	f.Check(err == nil && major <= newestTestedVersion, pb.Finding_ADVICE, "serializable transactions", "tested with this version of PostgreSQL",
-		fmt.Sprintf("they rely on behaviour that PostgreSQL's manual does not promise, and that is tested only up to version %d; this server has %s", newestTestedVersion, version),
-		"if your callers ask for SERIALIZABLE, use a release of Concordat that is tested with this version. Other transactions are not affected")
+	_, _ = fmt.Sscanf(version, "%d", &major) // an unreadable version counts as untested
+	schema.PostgreSQL.WarnIfUntested(f, fmt.Sprint(major), version, "SERIALIZABLE across databases relies on behavior that PostgreSQL's manual does not promise")
 }
 
 // instanceFunctions identify the server and its start. Some managed services withhold functions.
@@ -259,8 +254,8 @@ func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems
 
 // checkSettings is a part of CheckServer. version is the server_version_num.
 func checkSettings(version, prepared int, standby bool) (problems []error) {
-	if version/10000 < minVersion {
-		problems = append(problems, fmt.Errorf("PostgreSQL %d is too old: %d or newer is needed", version/10000, minVersion))
+	if series := fmt.Sprint(version / 10000); schema.PostgreSQL.IsTooOld(series) {
+		problems = append(problems, fmt.Errorf("PostgreSQL %s is too old: upgrade to a tested series (%s)", series, schema.PostgreSQL))
 	}
 	if standby {
 		problems = append(problems, participant.Transient(errors.New("the server is a standby and cannot prepare transactions: "+

@@ -2,8 +2,6 @@ package pgschema
 
 import (
 	"errors"
-	"fmt"
-	"os"
 	"strings"
 	"testing"
 
@@ -31,10 +29,5 @@ func TestDoctorWarnsOfAnUntestedVersion(t *testing.T) {
 		if checkTestedVersion(version, &f); len(f) != 1 || f[0].GetLevel() != want {
 			t.Errorf("%s: want %v, got %v", version, want, f)
 		}
-	}
-
-	soak, err := os.ReadFile("../../../.ci/soak")
-	if part := fmt.Sprintf("part_postgres-newest() { with_postgres %d; }", newestTestedVersion); err != nil || !strings.Contains(string(soak), part) {
-		t.Errorf("make soak does not test the version that doctor calls tested: want %q, %v", part, err)
 	}
 }

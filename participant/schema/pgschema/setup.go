@@ -358,7 +358,7 @@ func (p *planner) checkServer(ctx context.Context) error {
 		level, then = pb.Finding_ADVICE, ""
 	}
 	var findings sqlbranch.Findings
-	err = checkPublications(ctx, p.conn, &findings, level, then)
+	err = errors.Join(checkKnownRisks(ctx, p.conn, &findings), checkPublications(ctx, p.conn, &findings, level, then))
 	p.Note(findings)
 	return err
 }

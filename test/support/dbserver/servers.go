@@ -6,6 +6,7 @@ package dbserver
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
@@ -16,6 +17,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/internal/localcluster/database"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -55,9 +57,16 @@ func stop(s *database.Server, sig syscall.Signal) error {
 	return s.AwaitExit(all)
 }
 
-// Installed returns a *skip.Missing unless PostgreSQL and MariaDB are installed. It adds their directories to $PATH,
-// so that tests find the clients and pgbouncer.
+// Installed returns a *skip.Missing unless PostgreSQL and a supported MariaDB are installed. It adds their directories
+// to $PATH, so that tests find the clients and pgbouncer.
 func Installed() error {
+	if err := findServers(); err != nil {
+		return err
+	}
+	return checkMariaDBVersion(context.Background())
+}
+
+func findServers() error {
 	defer extendPath()
 	err := database.Find()
 	missing, ok := errors.AsType[*database.Missing](err)
@@ -69,9 +78,9 @@ func Installed() error {
 
 var extendPath = sync.OnceFunc(func() { _ = os.Setenv("PATH", strings.Join(database.Dirs(), ":")) })
 
-// installed is Installed for a test that needs only the server in the given package.
+// installed is findServers for a test that needs only the server in the given package.
 func installed(pkg string) error {
-	err := Installed()
+	err := findServers()
 	if missing, ok := errors.AsType[*skip.Missing](err); ok && !slices.Contains(missing.Packages, pkg) {
 		return nil
 	}
@@ -98,7 +107,22 @@ func StartMariaDB(ctx context.Context, options ...string) (*MariaDB, error) {
 	if err := installed("mariadb-server-core"); err != nil {
 		return nil, err
 	}
+	if err := checkMariaDBVersion(ctx); err != nil {
+		return nil, err
+	}
 	return newMariaDB(database.StartMariaDB(ctx, options...))
+}
+
+// checkMariaDBVersion returns a *skip.Missing if setup would refuse the installed MariaDB.
+func checkMariaDBVersion(ctx context.Context) error {
+	server, err := database.InstalledMariaDB(ctx)
+	if err != nil || schema.MariaDB.IsTested(server.Series()) {
+		return err
+	}
+	return &skip.Missing{
+		What:   "a supported MariaDB, because Concordat refuses the installed version " + server.Series(),
+		Advice: fmt.Sprintf("install a tested series (%s), and put the directory of its mariadbd first in $PATH", schema.MariaDB),
+	}
 }
 
 // OpenTemp returns a world-readable temporary directory, because servers may run as another user.

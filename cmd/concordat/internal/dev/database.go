@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
 // withDefaultPassword adds a password to a DSN of MariaDB or MySQL that has a user, but no password.
@@ -75,11 +76,18 @@ func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
 	}
 	defer admin.Close()
 
-	options := schema.Options{Participants: []string{spec.Name}}
+	// A developer cannot correct this bug of the server, and risks no production data. So a warning replaces the consent.
+	options := schema.Options{Participants: []string{spec.Name}, AllowUnsafeDDL: true}
 	plan, err := admin.Plan(ctx, options)
 	if err != nil {
 		return err
 	}
+	for _, warning := range plan.Warnings {
+		if strings.HasPrefix(warning, myschema.OnlineDDLSubject) {
+			spec.Log.Warn(warning)
+		}
+	}
+
 	state, err := admin.Inspect(ctx)
 	if err != nil {
 		return err

@@ -67,4 +67,10 @@ CREATE TABLE IF NOT EXISTS concordat_marker (
   deadline DATETIME(3) NOT NULL
 ) ENGINE=InnoDB;
 
+-- What setup has allowed on MariaDB: each release series on which branches may run, such as 'MariaDB 11.8', and
+-- 'partitioned tables' or 'unsafe DDL' if the administrator has accepted those restrictions. Only administrators can write it.
+CREATE TABLE IF NOT EXISTS concordat_allowed (
+  name VARBINARY(64) NOT NULL PRIMARY KEY
+) ENGINE=InnoDB;
+
 INSERT IGNORE INTO concordat_migration (version, oldest_agent) VALUES (1, 1);

@@ -128,7 +128,7 @@ func (b *Branch) LoseAfter(err error) error {
 	}
 	switch {
 	case b.Lost != nil:
-	case hasState(err, stateSettingChanged), hasState(err, stateSessionLock):
+	case hasState(err, stateSettingChanged), hasState(err, stateSessionState):
 		b.Lost = b.FailureOf(err)
 		_ = b.Fail(b.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):

@@ -17,7 +17,7 @@ const (
 	stateSecondCall     = "YC001"
 	stateNotReady       = "YC002"
 	stateBranchEnded    = "YC003"
-	stateSessionLock    = "YC004"
+	stateSessionState   = "YC004"
 	stateSettingChanged = "YC005"
 	stateListsSettings  = "YC006"
 
@@ -112,8 +112,8 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 		return wire.SecondCall(participant, "already has work of this transaction, which this call could not see", advice)
 	case state == stateBranchEnded:
 		return wire.RollbackOnly("the application has ended the transaction of the branch; use the pool's BeginTx", err)
-	case state == stateSessionLock:
-		return wire.RollbackOnly("the database refuses a session lock", err)
+	case state == stateSessionState:
+		return wire.RollbackOnly("the database refuses a session lock or a temporary table", err)
 	case state == stateSettingChanged:
 		return wire.RollbackOnly("a setting was changed in a way that no statement's text shows", err)
 	}

@@ -23,12 +23,13 @@
 -- docs/design/libraries/branch.md explains the SQLSTATEs that begin with YC.
 --
 -- For the database bank, 'concordat database setup' installs the procedures in the database concordat_bank.
--- The procedures run with their caller's privileges, except concordat_next_variable in MySQL. They use the tables
--- concordat_owner and concordat_marker, and read the server's uptime and the names of the session's user variables.
+-- The procedures run with their caller's privileges, except concordat_next_variable in MySQL and
+-- concordat_restore_connection_id in MariaDB. They use the tables concordat_owner, concordat_allowed and concordat_marker,
+-- and read the server's uptime and the names of the session's user variables.
 -- They keep the state of a branch in the user variables @concordat_*, most of which keep their values after it ends.
 --
 -- This file has the code that MariaDB and MySQL share. What differs is in routines_mariadb.sql and routines_mysql.sql:
--- two procedures, and a few blocks. Setup puts the block NAME, from here or there, in the place of the line "INCLUDE NAME;",
+-- a few procedures and blocks. Setup puts the block NAME, from here or there, in the place of the line "INCLUDE NAME;",
 -- because a CALL would cost every branch some time. 'concordat database setup --print-sql' shows the result, which is plain SQL.
 --
 -- In a procedure, each declaration and each assignment of a SET is a separate instruction. Code that every branch runs
@@ -244,6 +245,7 @@ BEGIN
           WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent))
       INTO @concordat_found, @concordat_participant, @concordat_admitted, @concordat_closed, @concordat_branch, @concordat_markers
       FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
+    INCLUDE check_server;
     COMMIT AND NO CHAIN NO RELEASE;
 
     IF @concordat_found <> 1 OR @concordat_branch IS NULL OR @concordat_closed THEN
@@ -355,6 +357,7 @@ BEGIN
 
   INCLUDE check_branch;
   INCLUDE insert_marker;
+  INCLUDE detach_on_prepare;
 
   -- An independent branch without the lock has been invisible until now: see concordat_check_independent.
   IF @concordat_independent AND NOT (IS_USED_LOCK(CONCAT(@concordat_run_locks, 1)) <=> CONNECTION_ID()) THEN

@@ -1,4 +1,4 @@
--- The code that is MariaDB's own. Read routines.sql first: its procedures call the two here, and include the blocks.
+-- The code that is MariaDB's own. Read routines.sql first: its procedures call those here, and include the blocks.
 
 DELIMITER //
 
@@ -22,6 +22,42 @@ BEGIN
     SELECT CAST(CONCAT(data, UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',
         LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir), 256), 12)) AS BINARY)
       INTO @concordat_instance FROM information_schema.global_status WHERE variable_name = 'Uptime' LIMIT 1;
+  END IF;
+END//
+
+-- Gives the session its own CONNECTION_ID() back. Since the fix of MDEV-35046, an XA PREPARE that detaches a branch sets
+-- the id to 0, which also hides the session's temporary tables. Setting the id needs the privilege BINLOG REPLAY, so this
+-- procedure runs with the privileges of the administrator who has created it. A caller cannot choose the id: whichever
+-- lock it names, the procedure uses the id of the lock's holder only after this session has acquired that lock.
+CREATE PROCEDURE concordat_restore_connection_id(lock_name VARBINARY(64))
+SQL SECURITY DEFINER
+BEGIN
+  IF GET_LOCK(lock_name, 0) THEN
+    SET SESSION pseudo_thread_id = IS_USED_LOCK(lock_name);
+    DO RELEASE_LOCK(lock_name);
+  END IF;
+END//
+
+-- Fails if the admitted server is known or suspected to lose the writes of prepared branches. Any other server, such as a
+-- read replica, prepares none. A session repeats the check only when the database or the server's old_mode has changed.
+check_server: BEGIN
+  IF NOT (@concordat_checked <=> CONCAT(@concordat_instance, @@GLOBAL.old_mode)) AND @concordat_admitted = @concordat_instance THEN
+    BEGIN
+      DECLARE old_modes VARBINARY(1024) DEFAULT @@GLOBAL.old_mode;
+      DECLARE is_allowed BOOLEAN;
+
+      SELECT COUNT(*) INTO is_allowed FROM concordat_allowed WHERE name = CONCAT('MariaDB ', SUBSTRING_INDEX(VERSION(), '.', 2)) LIMIT 1;
+      IF NOT is_allowed THEN
+        SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = 'concordat: this version of MariaDB is not supported, and may lose committed writes: run concordat doctor';
+      END IF;
+
+      IF NATURAL_SORT_KEY(VERSION()) >= NATURAL_SORT_KEY('11.2') AND NOT FIND_IN_SET('LOCK_ALTER_TABLE_COPY', old_modes) THEN
+        SIGNAL SQLSTATE 'YC002'
+          SET MESSAGE_TEXT = 'concordat: the old_mode of this server lacks LOCK_ALTER_TABLE_COPY, so ALTER TABLE can lose committed writes: run concordat doctor';
+      END IF;
+
+      SET @concordat_checked = CONCAT(@concordat_instance, old_modes);
+    END;
   END IF;
 END//
 
@@ -50,7 +86,7 @@ adjust_session: BEGIN
   END IF;
 END//
 
--- Restores the settings that concordat_begin_branch has saved, if any.
+-- Restores the settings that concordat_begin_branch has saved, if any, and the connection id.
 restore_session: BEGIN
   -- The server warns when pseudo_slave_mode ends.
   DECLARE CONTINUE HANDLER FOR SQLWARNING BEGIN END;
@@ -72,6 +108,15 @@ restore_session: BEGIN
       SET SESSION pseudo_slave_mode = 0;
     END IF;
   END IF;
+
+  IF CONNECTION_ID() = 0 THEN
+    BEGIN
+      -- The procedure's definer lacks a privilege, or has been dropped.
+      DECLARE EXIT HANDLER FOR 1045, 1227, 1370, 1446, 1449 SIGNAL SQLSTATE 'YC002'
+        SET MESSAGE_TEXT = 'concordat: cannot restore the connection id: repeat concordat database setup as an administrator with BINLOG REPLAY';
+      CALL concordat_restore_connection_id(@concordat_session_lock);
+    END;
+  END IF;
 END//
 
 -- Inserts the marker of the session's branch.
@@ -80,8 +125,36 @@ insert_marker: BEGIN
   SET STATEMENT unique_checks = 1 FOR
   INSERT INTO concordat_marker (branch, participant, independent, watched_until, deadline)
     VALUES (@concordat_branch, @concordat_participant, @concordat_independent, end_of_watch, @concordat_deadline);
+END//
 
-  -- The agent can finish a prepared branch only if XA PREPARE has detached it from this session, as it does in this mode.
+-- Makes XA PREPARE detach the branch from this session, because only then can the agent finish it.
+--
+-- A detached branch keeps a pointer to each temporary InnoDB table that it has written. If the session drops the table or
+-- ends, the commit writes to freed memory, and the server crashes (MDEV-35046). So this refuses a branch that may leave such
+-- a table behind. The three conditions get more exact and more expensive:
+--
+--   1. A rollback to a savepoint warns if the transaction has done something irreversible, such as creating a temporary table.
+--   2. The session has created one.
+--   3. One still exists. Servers before 11.2 do not list temporary tables, so there it must be assumed.
+--
+-- The first misses a table that predates the branch, or that a function or trigger has created. But the second alone would
+-- cost every branch a third more CPU time, so docs/operate/server-bugs.md warns of those cases instead.
+detach_on_prepare: BEGIN
+  SAVEPOINT concordat_detach;
+  ROLLBACK TO concordat_detach;
+  IF @@warning_count > 0 THEN
+    IF (SELECT variable_value FROM information_schema.session_status WHERE variable_name = 'Com_create_temporary_table') > 0 THEN
+      IF NATURAL_SORT_KEY(VERSION()) < NATURAL_SORT_KEY('11.2') THEN
+        SIGNAL SQLSTATE 'YC004'
+          SET MESSAGE_TEXT = 'concordat: this version of MariaDB cannot safely prepare a branch that has created a temporary table: use a common table expression or an ordinary table';
+      END IF;
+      IF EXISTS (SELECT 1 FROM information_schema.tables WHERE table_type = 'TEMPORARY' AND engine = 'InnoDB') THEN
+        SIGNAL SQLSTATE 'YC004'
+          SET MESSAGE_TEXT = 'concordat: MariaDB cannot safely prepare a branch that leaves a temporary table behind: run DROP TEMPORARY TABLE before the branch ends';
+      END IF;
+    END IF;
+  END IF;
+
   SET SESSION pseudo_slave_mode = 1;
 END//
 

@@ -77,6 +77,14 @@ insert_marker: BEGIN
     VALUES (@concordat_branch, @concordat_participant, @concordat_independent, end_of_watch, @concordat_deadline);
 END//
 
+-- adjust_session has already made XA PREPARE detach the branch, and MySQL itself refuses temporary tables.
+detach_on_prepare: BEGIN
+END//
+
+-- Every version of MySQL on which an agent starts may run branches.
+check_server: BEGIN
+END//
+
 -- Sets prevents_lost_updates for the isolation level in level, or for the session's if that is NULL.
 check_level: BEGIN
   DECLARE chosen VARCHAR(32) CHARACTER SET ascii DEFAULT REPLACE(@@transaction_isolation, '-', ' ');

@@ -1,0 +1,179 @@
+package schema_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+)
+
+func onlyMariaDB(t *testing.T) {
+	if myServer.IsMySQL() {
+		t.Skip("only MariaDB has this restriction")
+	}
+}
+
+// useOwnMariaDB replaces the shared server for one test, which must not be parallel.
+func useOwnMariaDB(t *testing.T, options ...string) {
+	own, err := dbserver.StartMariaDB(t.Context(), options...)
+	must(t, err)
+	shared := myServer
+	myServer = own
+	t.Cleanup(func() {
+		myServer = shared
+		_ = own.Close()
+	})
+}
+
+// wantRisk checks that setup and doctor name exactly these tables. The agent's user cannot read them.
+func (d *database) wantRisk(a agent, subject, tables string) {
+	d.Helper()
+	d.mentions(d.finding(a, subject), "ADVICE "+tables+":")
+	d.mentions(d.plan().Warnings, subject+": "+tables+":")
+}
+
+func TestRiskyTablesAreNamed(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		if d.isPostgres {
+			d.mentions(d.finding(a, "unlogged tables"), "FINE")
+			d.do(d.app, "CREATE UNLOGGED TABLE cache (n serial PRIMARY KEY)")
+			d.wantRisk(a, "unlogged tables", "public.cache")
+			return
+		}
+
+		d.mentions(d.finding(a, "FULLTEXT indexes"), "FINE")
+		d.do(d.app, "CREATE TABLE article (id INT PRIMARY KEY, a TEXT, b TEXT, FULLTEXT (a, b))")
+		d.wantRisk(a, "FULLTEXT indexes", "article")
+
+		if myServer.IsMySQL() {
+			d.do(d.app, "CREATE TABLE events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
+		} else {
+			d.do(d.app, "CREATE TABLE by_time (id INT PRIMARY KEY) WITH SYSTEM VERSIONING",
+				"CREATE TABLE by_id (a BIGINT UNSIGNED AS ROW START, b BIGINT UNSIGNED AS ROW END, n INT, PERIOD FOR SYSTEM_TIME (a, b)) WITH SYSTEM VERSIONING")
+			d.wantRisk(a, "tables versioned by transaction id", "by_id")
+		}
+
+		// The shared MariaDB has no binary log, and so no replicas.
+		inapplicable := map[bool]string{true: "partitioned tables", false: "tables without a primary key"}[myServer.IsMySQL()]
+		if plan := d.plan(); plan.Err() != nil || strings.Contains(fmt.Sprint(plan.Warnings), inapplicable) || d.finding(a, inapplicable) != "" {
+			d.Errorf("%s are no risk on this server: %v, %v", inapplicable, plan.Err(), plan.Warnings)
+		}
+	})
+}
+
+func TestReplicatedTablesNeedAKey(t *testing.T) {
+	if !myServer.IsMySQL() {
+		useOwnMariaDB(t, "--log-bin")
+	}
+	d := newMySQL(t)
+	d.do(d.app, "CREATE TABLE keyed (n INT PRIMARY KEY)", "CREATE TABLE as_good (n INT NOT NULL UNIQUE)",
+		"CREATE TABLE nullable (m INT NOT NULL, n INT, UNIQUE (m, n))", "CREATE VIEW v AS SELECT 1", "/*M! CREATE SEQUENCE s */ /*!80000 DO 0 */")
+	d.wantRisk(d.setUpAndServe(), "tables without a primary key", "item, nullable")
+}
+
+func TestPartitionedTablesNeedConsent(t *testing.T) {
+	onlyMariaDB(t)
+	d, neighbor := newMySQL(t), newMySQL(t)
+	const create, drop = "CREATE TABLE `év-ents` (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2", "DROP TABLE `év-ents`"
+
+	d.do(d.app, create)
+	d.mentions(d.setup(), "nothing was changed", "partitioned tables: év-ents:", "--allow-partitioned-tables")
+	neighbor.wantRisk(neighbor.setUpAndServe(), "partitioned tables in other databases", d.name+".év-ents")
+
+	// A table that appears after the setup stops no agent, but doctor reports it.
+	d.do(d.app, drop)
+	must(d, d.setup())
+	d.do(d.app, create)
+	defer d.do(d.app, drop)
+	a := d.serve()
+	d.mentions(d.finding(a, "partitioned tables"), "BROKEN év-ents:", "--allow-partitioned-tables")
+
+	d.options.AllowPartitionedTables = true
+	must(d, d.setup())
+	d.options.AllowPartitionedTables = false
+	must(d, d.setup())
+	d.wantRisk(a, "partitioned tables", "év-ents")
+}
+
+func TestUnsafeDDLNeedsConsent(t *testing.T) {
+	d := newMySQL(t)
+	d.options.AllowUnsafeDDL = false
+	if d.text(d.root, "SELECT /*M!110810 NOT */ FALSE") == "0" {
+		must(d, d.setup())
+		return
+	}
+	d.mentions(d.setup(), "nothing was changed", "--allow-unsafe-ddl")
+
+	d.options.AllowUnsafeDDL = true
+	must(d, d.setup())
+	d.options.AllowUnsafeDDL = false
+	a := d.setUpAndServe()
+	d.mentions(d.finding(a, "online DDL"), "ADVICE", "LOCK=SHARED")
+
+	// After a patch upgrade from a safe release there is no consent, and branches must still run.
+	d.do(d.root, "DELETE FROM $.allowed WHERE name = 'unsafe DDL'")
+	d.commit(d.serve(), d.prepare())
+	d.mentions(d.finding(a, "online DDL"), "BROKEN", "--allow-unsafe-ddl")
+}
+
+func TestUntestedSeriesNeedsConsent(t *testing.T) {
+	onlyMariaDB(t)
+	useOwnMariaDB(t, "--version=11.1.3-MariaDB")
+	d := newMySQL(t)
+	d.mentions(d.setup(), "nothing was changed", "--allow-untested-mariadb 11.1")
+
+	for _, invalid := range []string{"10.6", "11", "11.1.3", "11.01", "11.1'"} {
+		d.options.AllowUntestedMariaDB = []string{"11.1", invalid}
+		d.mentions(d.setup(), "is not a release series")
+	}
+	d.options.AllowUntestedMariaDB = []string{"11.0"}
+	d.mentions(d.setup(), "--allow-untested-mariadb 11.1")
+
+	d.options.AllowUntestedMariaDB = []string{"11.1"}
+	must(d, d.setup())
+	d.options.AllowUntestedMariaDB = nil
+	a := d.setUpAndServe()
+	d.commit(a, d.prepare())
+	d.mentions(d.finding(a, "version"), "ADVICE", "not been tested with MariaDB 11.1")
+
+	agent := d.connect(d.options.AgentUser)
+	d.do(agent, "SET ROLE concordat_$DB")
+	d.mentions(d.try(agent, "INSERT INTO $.allowed VALUES ('MariaDB 99.0')"), "denied")
+	d.mentions(d.try(d.app, "INSERT INTO $.allowed VALUES ('MariaDB 99.0')"), "denied")
+}
+
+// Only a server that resets the connection id needs a privileged definer.
+func TestDefinerRestoresTheConnectionID(t *testing.T) {
+	onlyMariaDB(t)
+	d := newMySQL(t)
+	probe := d.connect("root")
+	d.do(probe, "SET pseudo_slave_mode = 1", "XA START '$DB'", "INSERT INTO item VALUES (0)", "XA END '$DB'", "XA PREPARE '$DB'", "XA ROLLBACK '$DB'")
+	resetsID := d.text(probe, "SELECT CONNECTION_ID()") == "0"
+
+	d.adminUser = d.name + "_admin"
+	d.do(d.root, "CREATE USER $DB_admin IDENTIFIED BY '"+myServer.Password()+"'", "GRANT ALL ON *.* TO $DB_admin WITH GRANT OPTION",
+		"REVOKE SUPER, BINLOG REPLAY ON *.* FROM $DB_admin")
+	if resetsID {
+		d.mentions(d.setup(), "GRANT BINLOG REPLAY ON *.* TO `$DB_admin`@`%`")
+		d.do(d.root, "GRANT BINLOG REPLAY ON *.* TO $DB_admin")
+	}
+	a := d.setUpAndServe()
+	d.commit(a, d.prepare())
+
+	d.do(d.root, "DROP USER $DB_admin")
+	if resetsID {
+		d.mentions(d.finding(a, "concordat_restore_connection_id"), "BROKEN", "concordat database setup")
+		branch, err := d.begin()()
+		d.mentions(err, "YC002", "cannot restore the connection id")
+		d.do(d.root, "XA ROLLBACK "+xid(branch))
+
+		d.adminUser = "root"
+		must(d, d.setup())
+	}
+	d.commit(a, d.prepare())
+	if finding := d.finding(a, "concordat_restore_connection_id"); strings.HasPrefix(finding, "BROKEN") {
+		d.Error(finding)
+	}
+}
