@@ -157,26 +157,29 @@ func TestMaintenanceAndMetadataLocks(t *testing.T) {
 			awaitRow(t, g.admin(), "SELECT count(*) AS n FROM information_schema.processlist WHERE user = '"+g.database+"' HAVING n = 0")
 			g.catchUp()
 
-			check := func(when string) {
+			// Since 11.8.10, MariaDB gives the branches that it recovers at its start their locks back.
+			recoversLocks := server.keepsLocks || value(t, g.admin(), "/*M!110810 NOT */ FALSE") == "1"
+
+			check := func(when string, wantWait bool) {
 				if prepared := query(t, g.admin(), "XA RECOVER"); len(prepared) != 1 {
 					t.Fatalf("%s, these branches are prepared: %v", when, prepared)
 				}
-				if waits := triggerWaits(t, open(t, "mysql", g.current.AdminDSN(g.database))); waits != server.keepsLocks {
+				if waits := triggerWaits(t, open(t, "mysql", g.current.AdminDSN(g.database))); waits != wantWait {
 					t.Errorf("%s, CREATE TRIGGER waits for a prepared branch: %t", when, waits)
 				}
 			}
-			check("after the end of its session")
+			check("after the end of its session", server.keepsLocks)
 
 			must(t, g.current.Stop())
 			g.restart()
-			check("after a restart")
+			check("after a restart", recoversLocks)
 
 			g.crash()
 			g.restart()
-			check("after a crash")
+			check("after a crash", recoversLocks)
 
 			g.promote()
-			check("on a promoted replica")
+			check("on a promoted replica", server.keepsLocks)
 		})
 	}
 }

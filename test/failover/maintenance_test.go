@@ -41,6 +41,8 @@ func TestMaintenance(t *testing.T) {
 		{"schema-change/procedure", startMariaDB, schemaChange},
 		{"schema-change/control", startMariaDB, schemaChangeWithoutDrain},
 		{"schema-change/second-try", startMariaDB, schemaChangeAfterFailure},
+		{"schema-change/copying-alters", startMariaDB, copyingAlters},
+		{"schema-change/online-while-closed", startMariaDB, onlineDDLWhileClosed},
 
 		{"switchover/postgres", startPostgres, switchoverWithPreparedBranches},
 		{"switchover/mariadb", startMariaDB, switchoverWithPreparedBranches},

@@ -40,21 +40,21 @@ type flavor struct {
 	hasApplied string
 }
 
-func startMariaDB(t *testing.T, synchronous bool) group {
-	return flavor{
-		template:         newMariaDB,
-		options:          []string{"--binlog-format=ROW", "--log-slave-updates"},
-		semisyncPrimary:  []string{"--rpl-semi-sync-master-wait-point=AFTER_SYNC", "--rpl-semi-sync-master-timeout=3600000", "--rpl-semi-sync-master-enabled"},
-		semisyncReplica:  []string{"--rpl-semi-sync-slave-enabled"},
-		semisyncReplicas: "Rpl_semi_sync_master_clients",
-		readOnly:         "read_only",
-		follow: "CHANGE MASTER TO master_host = '127.0.0.1', master_port = %d, master_user = 'root', master_password = '%s', " +
-			"master_connect_retry = 1, master_use_gtid = slave_pos",
-		written:      "@@gtid_binlog_pos",
-		received:     "Gtid_IO_Pos",
-		awaitApplied: "MASTER_GTID_WAIT('%s')",
-		hasApplied:   "MASTER_GTID_WAIT('%s', 0) = 0",
-	}.start(t, synchronous)
+func startMariaDB(t *testing.T, synchronous bool) group { return mariaDBFlavor.start(t, synchronous) }
+
+var mariaDBFlavor = flavor{
+	template:         newMariaDB,
+	options:          []string{"--binlog-format=ROW", "--log-slave-updates"},
+	semisyncPrimary:  []string{"--rpl-semi-sync-master-wait-point=AFTER_SYNC", "--rpl-semi-sync-master-timeout=3600000", "--rpl-semi-sync-master-enabled"},
+	semisyncReplica:  []string{"--rpl-semi-sync-slave-enabled"},
+	semisyncReplicas: "Rpl_semi_sync_master_clients",
+	readOnly:         "read_only",
+	follow: "CHANGE MASTER TO master_host = '127.0.0.1', master_port = %d, master_user = 'root', master_password = '%s', " +
+		"master_connect_retry = 1, master_use_gtid = slave_pos",
+	written:      "@@gtid_binlog_pos",
+	received:     "Gtid_IO_Pos",
+	awaitApplied: "MASTER_GTID_WAIT('%s')",
+	hasApplied:   "MASTER_GTID_WAIT('%s', 0) = 0",
 }
 
 func startMySQL(t *testing.T, synchronous bool) group {

@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -70,12 +71,36 @@ func (s *system) vendorTools() (password string, tools [][]string) {
 	client := func(mariaDB, mySQL string, args ...string) []string {
 		return mysqlClient(&g.current.Server, mariaDB, mySQL, append(args, "--databases", "concordat_"+g.database, g.database)...)
 	}
+
+	optimize := client("mariadb-check", "mysqlcheck", "--optimize")
+	if !g.hasSafeOnlineDDL() { // the tool would lose writes, so the page advises these statements instead
+		script := "--execute="
+		for _, table := range query(s.t, g.admin(), "SELECT concat(table_schema, '.', table_name) AS name FROM information_schema.tables WHERE table_schema LIKE '%"+g.database+"'") {
+			script += g.rebuild(table["name"]) + ";"
+		}
+		optimize = mysqlClient(&g.current.Server, "mariadb", "mysql", script)
+	}
+
 	toFile := "--result-file=" + filepath.Join(s.Dir, "dump")
 	return g.current.Password(), [][]string{
-		client("mariadb-check", "mysqlcheck", "--optimize"),
+		optimize,
 		client("mariadb-dump", "mysqldump", toFile),
 		client("mariadb-dump", "mysqldump", toFile, "--single-transaction", "--master-data"),
 	}
+}
+
+// rebuild returns the statement that docs/operate/maintenance.md allows for rebuilding a table on this server.
+func (g *mysqlGroup) rebuild(table string) string {
+	if g.hasSafeOnlineDDL() {
+		return "ALTER TABLE " + table + " FORCE"
+	}
+	return "ALTER TABLE " + table + " FORCE, LOCK=SHARED"
+}
+
+func (g *mysqlGroup) hasSafeOnlineDDL() bool {
+	server, err := myschema.ParseVersion(value(g.t, g.admin(), "VERSION()"))
+	must(g.t, err)
+	return server.HasSafeOnlineDDL()
 }
 
 var (
@@ -145,7 +170,7 @@ func (s *system) blockAnAdmission() {
 
 	rebuild, waiting := "VACUUM FULL concordat.marker", "SELECT pid FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'"
 	if g, ok := s.group.(*mysqlGroup); ok {
-		rebuild = "ALTER TABLE concordat_" + g.database + ".concordat_marker FORCE"
+		rebuild = g.rebuild("concordat_" + g.database + ".concordat_marker")
 		waiting = "SELECT id FROM information_schema.processlist WHERE info LIKE 'ALTER%' AND time > 1"
 	}
 	query(s.t, s.admin(), waiting) // discards the broken connections

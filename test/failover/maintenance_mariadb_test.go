@@ -1,0 +1,141 @@
+//go:build soak
+
+package failover
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
+)
+
+var (
+	oldMariaDBDir = flag.String("old-mariadb", "", "the `directory` with the programs of the MariaDB that TestMaintenanceUpgradeOfMariaDB upgrades")
+	newMariaDBDir = flag.String("new-mariadb", "", "the same for the version after the upgrade")
+)
+
+// copyingAlters changes the type of a column, which copies the table, twenty times under load and without any precaution.
+func copyingAlters(s *system) {
+	const alters, commitsBetween = 20, 50
+	s.stopLoad()
+	s.interval = time.Millisecond // so that most statements meet a prepared branch
+	s.startLoad()
+
+	owner := open(s.t, s.kind(), s.dsn(s.primary()))
+	execute(s.t, owner, "ALTER TABLE ledger ADD note int")
+	for i := range alters {
+		execute(s.t, owner, "ALTER TABLE ledger MODIFY note "+[]string{"bigint", "int"}[i%2])
+
+		altered := time.Now()
+		eventually.True(s.t, "transfers commit", func() bool {
+			return len(s.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil && r.ended.After(altered) })) >= commitsBetween
+		})
+	}
+	s.wantChangedLedger()
+}
+
+// wantRefusedBecause checks that both kinds of transfer fail with an error that contains text.
+func (s *system) wantRefusedBecause(text string) {
+	s.t.Helper()
+	for _, kind := range transferKinds {
+		s.wantFailure(kind, s.bank, func(err error) bool { return strings.Contains(err.Error(), text) })
+	}
+}
+
+// onlineDDLWhileClosed rebuilds a partitioned table online, and kills the client of that statement, which keeps running.
+func onlineDDLWhileClosed(s *system) {
+	g := s.group.(*mysqlGroup)
+	owner := open(s.t, s.kind(), s.dsn(s.primary()))
+	execute(s.t, owner, "ALTER TABLE ledger PARTITION BY RANGE (transfer) (PARTITION p0 VALUES LESS THAN (-9), PARTITION p1 VALUES LESS THAN MAXVALUE)")
+	admin := s.newAdministrator(g.current.AdminDSN(g.database))
+	client := fmt.Sprintf("mariadb --no-defaults -h127.0.0.1 -P%d -uroot -p%s %s ", g.current.Port(), g.current.Password(), g.database)
+
+	transfers := s.keepPrepared()
+	admin.Run(admin.block("--keep-closed --timeout 2m"), func() { admin.releaseWhenNamed(transfers) })
+
+	// A prepared transaction of the test keeps the statement from ending, as a large table would.
+	execute(s.t, open(s.t, s.kind(), s.dsn(s.primary())),
+		"BEGIN NOT ATOMIC SET pseudo_slave_mode = 1; XA START 'slow'; INSERT INTO ledger VALUES (-10); XA END 'slow'; XA PREPARE 'slow'; END")
+	const isRunning = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'ALTER TABLE ledger%' AND time >= 1"
+	ddl := exec.Command("sh", "-c", "exec "+client+"-e 'ALTER TABLE ledger ADD note int, FORCE, LOCK=NONE'")
+	must(s.t, ddl.Start())
+	awaitRow(s.t, s.admin(), isRunning)
+	must(s.t, ddl.Process.Kill())
+	_ = ddl.Wait() // reports the signal
+
+	reopen := admin.block("information_schema.processlist", "mariadb ", client,
+		"--app-user bank_app --agent-password-file agent.password", "--allow-partitioned-tables --agent-user "+g.database)
+	admin.Run(reopen, func() {
+		admin.awaitOutput("still running")
+		s.wantRefusedBecause("closed")
+		awaitRow(s.t, s.admin(), isRunning)
+		execute(s.t, s.admin(), "XA ROLLBACK 'slow'")
+	})
+	s.wantChangedLedger()
+}
+
+// An administrator upgrades the server in place, without a drain and without reading about old_mode. All of Concordat
+// restarts too, and must settle the branches from before the upgrade on a server that takes no new ones.
+func TestMaintenanceUpgradeOfMariaDB(t *testing.T) {
+	if *oldMariaDBDir == "" || *newMariaDBDir == "" {
+		t.Skip("only with -old-mariadb and -new-mariadb (make soak PARTS=maintenance)")
+	}
+	for name, agentsInNodes := range map[string]bool{"agents-in-nodes": true, "separate-agents": false} {
+		t.Run(name, func(t *testing.T) { upgradeMariaDB(t, agentsInNodes) })
+	}
+}
+
+func upgradeMariaDB(t *testing.T, agentsInNodes bool) {
+	// This script stands for the installed package and its configuration file.
+	installed := dbserver.OpenTemp(t)
+	install := func(dir, options string) {
+		must(t, os.WriteFile(filepath.Join(installed, "mariadbd"), fmt.Appendf(nil, "#!/bin/sh\nexec %s/mariadbd \"$@\" %s\n", dir, options), 0o755))
+	}
+	install(*oldMariaDBDir, "")
+	t.Setenv("PATH", installed+":"+*oldMariaDBDir+":"+os.Getenv("PATH"))
+
+	template, err := stopped(dbserver.StartMariaDB(within(t)))
+	must(t, err)
+	defer template.Close()
+	old := mariaDBFlavor
+	old.template = func() (*dbserver.MariaDB, error) { return template, nil }
+	s := start(t, setup{start: old.start}, agentsInNodes, options{interval: 250 * time.Millisecond})
+	g := s.group.(*mysqlGroup)
+
+	transfers := s.keepPrepared()
+	must(t, g.current.Stop())
+	s.killConcordat()
+	install(*newMariaDBDir, "")
+	g.restart()
+	s.wantPrepared(transfers.ids)
+	s.restartConcordat()
+	transfers.release()
+
+	eventually.True(t, "the branches are settled", func() bool { return len(s.prepared(s.kind(), s.admin())) == 0 })
+	must(t, g.current.Run(within(t), filepath.Join(*newMariaDBDir, "mariadb-upgrade"),
+		"--no-defaults", "-h127.0.0.1", fmt.Sprint("-P", g.current.Port()), "-uroot", "-p"+g.current.Password()))
+
+	alert := s.awaitAlert("unsupported_server").GetSummary()
+	s.wantRefusedBecause("LOCK_ALTER_TABLE_COPY")
+	advice := regexp.MustCompile(`the line old_mode = (\S+) .* (SET GLOBAL .*');`).FindStringSubmatch(alert)
+	if advice == nil {
+		t.Fatalf("the alert lacks the line or the statement: %s", alert)
+	}
+
+	execute(t, s.admin(), advice[2])
+	s.awaitCommits()
+	s.awaitNoAlert()
+
+	install(*newMariaDBDir, "--old_mode="+advice[1])
+	must(t, g.current.Stop())
+	g.restart()
+	s.wantNothingLost()
+}
