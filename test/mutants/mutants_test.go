@@ -3,7 +3,7 @@ package mutants
 import (
 	"errors"
 	"flag"
-	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -96,21 +96,26 @@ func TestList(t *testing.T) {
 			}
 		}
 	}
-	for n := 1; n <= 18; n++ {
-		if rule := fmt.Sprintf("P%d", n); !rules[rule] && n != 17 { // P17 is not used any more
-			t.Errorf("no bug breaks %s", rule)
+
+	heading := regexp.MustCompile(`(?m)^### ([A-Z]\d+) `)
+	for _, page := range []string{"protocol", "interactive-protocol", "failover"} {
+		text, err := os.ReadFile(filepath.Join(root, "docs/design", page+".md"))
+		headings := heading.FindAllStringSubmatch(string(text), -1)
+		if len(headings) == 0 {
+			t.Errorf("%s.md has no rules: %v", page, err)
+		}
+		for _, match := range headings {
+			if rule := match[1]; !rules[rule] && exempt[rule] == "" {
+				t.Errorf("no bug breaks %s", rule)
+			}
 		}
 	}
-	for n := 2; n <= 8; n++ { // A1 is about the names that the databases give
-		if rule := fmt.Sprintf("A%d", n); !rules[rule] {
-			t.Errorf("no bug breaks %s", rule)
-		}
-	}
-	for n := 1; n <= 7; n++ {
-		if rule := fmt.Sprintf("F%d", n); !rules[rule] {
-			t.Errorf("no bug breaks %s", rule)
-		}
-	}
+}
+
+// exempt says why a rule has no bug.
+var exempt = map[string]string{
+	"A1": "it only defines the names of branches",
+	"A9": "it only frees locks sooner than the branch's timeout would",
 }
 
 // Every edit must still match the product's source.
@@ -138,7 +143,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make soak PARTS=mutants): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg, resuming.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg, resuming.pkg, mysqlAgent, postgresAgent)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -160,7 +165,8 @@ func TestBugs(t *testing.T) {
 		})
 	}
 	// Control: without a bug, the same binaries must pass the first seeds.
-	for _, s := range []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored, pausing, resuming, stamped, disagreeing} {
+	controls := []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored, pausing, resuming, stamped, disagreeing}
+	for _, s := range slices.AppendSeq(controls, maps.Values(agentSuites)) {
 		t.Run("none "+filepath.Base(s.pkg)+" "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			t.Parallel()
 			if s.pkg == sim.pkg {
