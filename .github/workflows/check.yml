@@ -11,6 +11,7 @@ permissions:
 jobs:
   # A pull request within one library runs only that library's parts. A push to main runs all.
   # The TypeScript library is tested on the oldest Node that it supports, and on an LTS release.
+  # Each part runs on Debian 12 and 13, which have different versions of PostgreSQL and MariaDB.
   parts:
     runs-on: ubuntu-latest
     timeout-minutes: 5
@@ -27,11 +28,11 @@ jobs:
           BASE: ${{ github.event.pull_request.base.sha }}
         run: |
           list=$(make gate-parts | jq --raw-input --null-input --compact-output \
-            '[inputs | if . == "test-typescript" then {part: ., node: (20, 24)} else {part: .} end]')
+            '[inputs | if . == "test-typescript" then {part: ., node: (20, 24)} else {part: .} end | .debian = ("bookworm", "trixie")]')
           echo "list=$list" >>"$GITHUB_OUTPUT"
 
   part:
-    name: ${{ matrix.part }} ${{ matrix.node }}
+    name: ${{ matrix.part }} ${{ matrix.debian }} ${{ matrix.node }}
     needs: parts
     strategy:
       fail-fast: false
@@ -40,7 +41,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     container:
-      image: golang:1.26-bookworm # as root on Debian, the targets install what they need
+      image: golang:1.26-${{ matrix.debian }} # as root on Debian, the targets install what they need
       options: --init --shm-size 8g
     env: # the checkout belongs to another user than root
       GIT_CONFIG_COUNT: 1
@@ -59,11 +60,23 @@ jobs:
           init-shell: none
       - run: make SKIPPED= ${{ matrix.part }}
 
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+      - run: make demo
+
   # The parts vary, so this is the job that a protected branch requires.
   check:
-    needs: part
+    needs: [part, macos]
     if: always()
     runs-on: ubuntu-latest
     timeout-minutes: 5
     steps:
-      - run: test '${{ needs.part.result }}' = success
+      - run: test '${{ needs.part.result }} ${{ needs.macos.result }}' = 'success success'
