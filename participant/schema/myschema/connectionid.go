@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// restoreConnectionID is the one procedure on MariaDB that needs a privilege of its definer. routines_mariadb.sql explains it.
+// restoreConnectionID is the procedure that requires its definer to hold BINLOG REPLAY. routines_mariadb.sql explains it.
 const restoreConnectionID = "concordat_restore_connection_id"
 
 // resetsConnectionID reports whether MariaDB's XA PREPARE sets CONNECTION_ID() to 0 when it detaches a branch. That
