@@ -22,6 +22,10 @@ func TestOpenRefuses(t *testing.T) {
 		mustExec(t, db, strings.ReplaceAll("REVOKE "+privilege+" FROM {}", "{}", "concordat_"+databaseOf(dsn)))
 		return dsn
 	}
+	untrusted := "TLS"
+	if text(t, db, "SELECT /*M! @@have_ssl = 'YES' */ /*!80000 TRUE */") == "1" { // newer servers generate a certificate
+		untrusted = "certificate"
+	}
 	for what, test := range map[string]struct {
 		dsn, wantText string
 		transient     bool
@@ -38,7 +42,7 @@ func TestOpenRefuses(t *testing.T) {
 		"unknown user":     {"ann:" + secret + server + "/" + name, either("1045", "Error 1"), false}, // MySQL feigns a random login method
 		"unknown database": {mariaDB.DSN(name, secret, "nowhere"), "104", false},
 		"unknown variable": {dsn + "?colour=1", "1193", false},
-		"no TLS there":     {dsn + "?tls=true", either("TLS", "certificate"), false},
+		"no TLS there":     {dsn + "?tls=true", untrusted, false},
 		"no PROCESS":       {without("PROCESS ON *.*"), "concordat database setup", false},
 		"refused":          {"x:" + secret + "@tcp(127.0.0.1:1)/db", "refused", true},
 		"no socket yet":    {"x:" + secret + "@unix(/nowhere/socket)/bank", "no such file", true},

@@ -94,6 +94,21 @@ func TestTemporaryTablesCannotOutliveABranch(t *testing.T) {
 	}
 }
 
+// The check for temporary tables sets a savepoint, which Aria does not support.
+func TestSessionMayReadOtherEngines(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	c := a.conn()
+	for _, engine := range either([]string{"Aria", "MyISAM", "MEMORY"}, []string{"MyISAM", "MEMORY"}) {
+		mustExec(t, connect(t, a.options.DSN), "CREATE TABLE in_"+engine+" ENGINE="+engine+" SELECT 1 AS n")
+		b := a.start(c)
+		mustExec(t, c, "SELECT n FROM in_"+engine)
+		mustExec(t, c, prepareSteps(b, false)...)
+		a.mustSettle(done, commitOf(b))
+		mustCount(t, a.db, b.ID, 1)
+	}
+}
+
 func TestUnsupportedMode(t *testing.T) {
 	a := newApplication(t)
 	if !a.m.server.CopiesTablesOnline() {

@@ -20,7 +20,6 @@ import (
 	"github.com/concordat-tx/concordat/participant/mysql"
 	"github.com/concordat-tx/concordat/participant/postgres"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -33,7 +32,7 @@ const done = pb.Settled_SETTLED_DONE
 // withAgent runs a test on each server, with an admitted agent that also executes submitted statements.
 func withAgent(t *testing.T, test func(d *database, a agent)) {
 	onBoth(t, func(d *database) {
-		d.options = schema.Options{AgentUser: d.name, AppUsers: []string{d.name}}
+		d.options.AgentUser = d.name
 		must(d, d.setup())
 		a := d.openWithWork("")
 		branchtest.Admit(d, a, branchtest.Binding)

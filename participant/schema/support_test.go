@@ -153,11 +153,11 @@ func TestDefinerRestoresTheConnectionID(t *testing.T) {
 	resetsID := d.text(probe, "SELECT CONNECTION_ID()") == "0"
 
 	d.adminUser = d.name + "_admin"
-	d.do(d.root, "CREATE USER $DB_admin IDENTIFIED BY '"+myServer.Password()+"'", "GRANT ALL ON *.* TO $DB_admin WITH GRANT OPTION",
-		"REVOKE SUPER, BINLOG REPLAY ON *.* FROM $DB_admin")
+	d.do(d.root, "CREATE USER $DB_admin IDENTIFIED BY '"+myServer.Password()+"'", "CREATE ROLE $DB_dba", "GRANT ALL ON *.* TO $DB_dba WITH GRANT OPTION",
+		"GRANT $DB_dba TO $DB_admin", "SET DEFAULT ROLE $DB_dba FOR $DB_admin") // a definer's roles do not apply
 	if resetsID {
-		d.mentions(d.setup(), "GRANT BINLOG REPLAY ON *.* TO `$DB_admin`@`%`")
-		d.do(d.root, "GRANT BINLOG REPLAY ON *.* TO $DB_admin")
+		d.mentions(d.setup(), "GRANT BINLOG REPLAY, EXECUTE ON *.* TO `$DB_admin`@`%`")
+		d.do(d.root, "GRANT BINLOG REPLAY, EXECUTE ON *.* TO $DB_admin")
 	}
 	a := d.setUpAndServe()
 	d.commit(a, d.prepare())

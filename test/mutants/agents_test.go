@@ -50,7 +50,7 @@ var agentBugs = []struct {
 		mysqlAgent, "TestSessionSurvivesItsBranches"},
 	{inRoutines("any-connection-id", "I2", "a session gets the id of any lock's holder", "IF GET_LOCK(lock_name, 0)", "IF IS_USED_LOCK(lock_name)"),
 		mysqlAgent, "TestSessionCannotAssumeAnotherID"},
-	{inRoutines("detaches-with-temporary-table", "I2", "a branch is detached although it has a temporary table", "IF @@warning_count > 0", "IF FALSE"),
+	{inRoutines("detaches-with-temporary-table", "I2", "a branch is detached although it has a temporary table", "IF is_suspect", "IF FALSE"),
 		mysqlAgent, "TestTemporaryTablesCannotOutliveABranch"},
 	{inRoutines("detaches-on-unsafe-server", "I2", "applications ignore the server's old_mode", "INCLUDE check_server;", ""), mysqlAgent, "TestUnsupportedMode"},
 }

@@ -124,7 +124,12 @@ var overlapCases = []Case{
 		x, log := c.Row("a"), c.Row("a")
 		stale := Begin("a", x.Read(), separate(Begin("a", log.Add(1))), x.Add(1))
 		c.Request(stale).OK()
-		c.Transaction(Call(c.App.URL+c.Dialect("/read-committed", "/repeatable-read"), stale)).OK()
+
+		route := c.Dialect("/read-committed", "/repeatable-read")
+		if c.A.Server.Engine == MariaDB && len(c.A.Column(c, "SELECT 1 FROM DUAL WHERE @@GLOBAL.innodb_snapshot_isolation")) > 0 { // the default since 11.6
+			route = "/read-committed"
+		}
+		c.Transaction(Call(c.App.URL+route, stale)).OK()
 		x.Is(102)
 		log.Is(102)
 	}},

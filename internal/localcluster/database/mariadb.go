@@ -52,7 +52,7 @@ func StartMariaDB(ctx context.Context, options ...string) (*MariaDB, error) {
 	return Flavor{
 		Name:    "MariaDB",
 		Install: []string{install, redoLog, "--auth-root-authentication-method=normal", "--skip-test-db"},
-		Serve:   append([]string{program, redoLog, "--performance-schema=off", "--skip-ssl"}, options...), // since 11.4, each start would generate a key
+		Serve:   append([]string{program, redoLog, "--performance-schema=off"}, options...),
 		DropAccounts: "DELETE FROM mysql.global_priv WHERE User IN ('', 'root');\n" +
 			"DELETE FROM mysql.proxies_priv WHERE User IN ('', 'root');\nFLUSH PRIVILEGES;\n",
 	}.Start(ctx)

@@ -59,7 +59,8 @@ func (p *planner) planDefiner(ctx context.Context, updates []string) error {
 	}
 
 	// A definer's roles do not apply to its procedures, so only direct grants count.
-	privileged, errGrants := column(ctx, p.conn, `SELECT REPLACE(grantee, "'", '') FROM information_schema.user_privileges WHERE privilege_type = 'BINLOG REPLAY'`)
+	privileged, errGrants := column(ctx, p.conn, `SELECT REPLACE(grantee, "'", '') FROM information_schema.user_privileges
+		WHERE privilege_type IN ('BINLOG REPLAY', 'EXECUTE') GROUP BY grantee HAVING COUNT(*) = 2`)
 	definer, err := column(ctx, p.conn, "SELECT definer FROM information_schema.routines WHERE routine_schema = ? AND routine_name = ?", s.Journal(), restoreConnectionID)
 	if err := errors.Join(errGrants, err); err != nil {
 		return err
@@ -74,7 +75,7 @@ func (p *planner) planDefiner(ctx context.Context, updates []string) error {
 	if !slices.Contains(privileged, s.User.Name+"@"+s.User.Host) {
 		isNeeded, err := resetsConnectionID(ctx, p.pool)
 		p.Require(!isNeeded, "on this server, XA PREPARE resets the connection id, and the procedure that restores it runs with this administrator's privileges: "+
-			"run GRANT BINLOG REPLAY ON *.* TO %s; or use the DSN of an administrator who has that privilege", s.User)
+			"run GRANT BINLOG REPLAY, EXECUTE ON *.* TO %s; or use the DSN of an administrator who has both privileges directly", s.User)
 		return err
 	}
 

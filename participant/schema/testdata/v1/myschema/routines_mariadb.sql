@@ -140,17 +140,27 @@ END//
 -- The first misses a table that predates the branch, or that a function or trigger has created. But the second alone would
 -- cost every branch a third more CPU time, so docs/operate/server-bugs.md warns of those cases instead.
 detach_on_prepare: BEGIN
-  SAVEPOINT concordat_detach;
-  ROLLBACK TO concordat_detach;
-  IF @@warning_count > 0 THEN
+  DECLARE is_suspect BOOLEAN DEFAULT TRUE;
+
+  BEGIN
+    -- Error 1178: the branch has used an engine without savepoints, such as Aria.
+    DECLARE EXIT HANDLER FOR 1178 BEGIN END;
+    SAVEPOINT concordat_detach;
+    ROLLBACK TO concordat_detach;
+    SET is_suspect = @@warning_count > 0;
+  END;
+
+  IF is_suspect THEN
     IF (SELECT variable_value FROM information_schema.session_status WHERE variable_name = 'Com_create_temporary_table') > 0 THEN
       IF NATURAL_SORT_KEY(VERSION()) < NATURAL_SORT_KEY('11.2') THEN
         SIGNAL SQLSTATE 'YC004'
-          SET MESSAGE_TEXT = 'concordat: this version of MariaDB cannot safely prepare a branch that has created a temporary table: use a common table expression or an ordinary table';
+          SET MESSAGE_TEXT = 'concordat: this version of MariaDB cannot safely prepare this branch, because its session has created a temporary table: use a common table expression or an ordinary table';
       END IF;
-      IF EXISTS (SELECT 1 FROM information_schema.tables WHERE table_type = 'TEMPORARY' AND engine = 'InnoDB') THEN
-        SIGNAL SQLSTATE 'YC004'
-          SET MESSAGE_TEXT = 'concordat: MariaDB cannot safely prepare a branch that leaves a temporary table behind: run DROP TEMPORARY TABLE before the branch ends';
+
+      SELECT CONCAT('concordat: MariaDB cannot safely prepare a branch that leaves a temporary table behind: before the branch ends, run DROP TEMPORARY TABLE ', MIN(table_name))
+        INTO @concordat_problem FROM information_schema.tables WHERE table_type = 'TEMPORARY' AND engine = 'InnoDB' LIMIT 1;
+      IF @concordat_problem IS NOT NULL THEN
+        SIGNAL SQLSTATE 'YC004' SET MESSAGE_TEXT = @concordat_problem;
       END IF;
     END IF;
   END IF;
