@@ -123,7 +123,14 @@ func upgradeMariaDB(t *testing.T, agentsInNodes bool) {
 	must(t, g.current.Run(within(t), filepath.Join(*newMariaDBDir, "mariadb-upgrade"),
 		"--no-defaults", "-h127.0.0.1", fmt.Sprint("-P", g.current.Port()), "-uroot", "-p"+g.current.Password()))
 
-	alert := s.awaitAlert("unsupported_server").GetSummary()
+	var alert string
+	eventually.True(t, "the alert fires", func() bool {
+		alert = s.alert("unsupported_server").GetSummary()
+		return alert != ""
+	})
+	if out, _ := s.try("doctor"); !strings.Contains(out, "BROKEN  participant/bank, old_mode") {
+		t.Errorf("doctor does not name old_mode:\n%s", out)
+	}
 	s.wantRefusedBecause("LOCK_ALTER_TABLE_COPY")
 	advice := regexp.MustCompile(`the line old_mode = (\S+) .* (SET GLOBAL .*');`).FindStringSubmatch(alert)
 	if advice == nil {
@@ -132,7 +139,7 @@ func upgradeMariaDB(t *testing.T, agentsInNodes bool) {
 
 	execute(t, s.admin(), advice[2])
 	s.awaitCommits()
-	s.awaitNoAlert()
+	eventually.True(t, "the alert ends", func() bool { return s.alert("unsupported_server") == nil })
 
 	install(*newMariaDBDir, "--old_mode="+advice[1])
 	must(t, g.current.Stop())
