@@ -24,15 +24,15 @@ type bar struct{ label, system string }
 
 var (
 	springBars   = []bar{{"Concordat", withConcordat}, {"Narayana, file store", withFileStore}, {"Narayana, JDBC store", withJDBCStore}}
-	networkBars  = append(springBars, bar{"JDBC, asyncPrepare", withAsyncPrepare})
+	networkBars  = []bar{{"Concordat", withConcordat}, {"Narayana, JDBC, tuned", withTunedJDBCStore}, {"Narayana, JDBC", withJDBCStore}, {"Narayana, file, tuned", withTunedFileStore}}
 	databaseBars = []bar{{"PostgreSQL", "postgres"}, {"MariaDB", "mariadb"}, {"MySQL", "mysql"}}
 )
 
 var charts = []chart{
 	{
 		file: "images/performance-latency.svg", experiments: "network", figure: p50,
-		title: "Latency over a 1 ms network", subtitle: "Milliseconds, one client. Lower is better.",
-		groups: []barGroup{{"Two databases", twoDatabases, "", networkBars}, {"Four databases", fourDatabases, "", networkBars}},
+		title: "Latency over a network, two databases", subtitle: "Milliseconds, one client. Lower is better.",
+		groups: []barGroup{{"1 ms round trip", nearTwoDatabases, "", networkBars}, {"5 ms round trip", farTwoDatabases, "", networkBars}},
 	},
 	{
 		file: "images/performance-throughput.svg", experiments: "spring", figure: perSecond,

@@ -13,8 +13,8 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// deployed measures one client while a round trip between any two processes takes 1 ms. Then it counts the round
-// trips and the syncs that a commit waits for: it makes each of them longer, and divides the rise of the latency by theirs.
+// deployed measures one client while a round trip between any two processes takes 1 ms. Then it counts the syncs
+// that a commit waits for: it makes each of them longer, and divides the rise of the latency by theirs.
 func deployed(ctx context.Context, b *bench) {
 	check(skip.NeedsProgram("strace", "strace"))
 	delay, db := delayLoopback(ctx), b.postgres()
@@ -28,18 +28,14 @@ func deployed(ctx context.Context, b *bench) {
 		b.warmUp(ctx, s, 1, b.Duration)
 	}
 	for range b.Rounds {
-		b.calibrate(delay, roundTrip)
+		b.calibrate(delay, roundTrip, time.Millisecond)
 		for _, s := range systems {
 			b.measure(ctx, s, apart, 1, b.Duration)
 		}
 	}
-	b.count(ctx, systems, roundTrips, b.Duration/100, func(d time.Duration, measure func()) time.Duration {
-		delay.Store(int64(d / 2))
-		measure()
-		return roundTrip(9)
-	})
+
 	delay.Store(0)
-	b.count(ctx, systems, syncs, b.Duration/30, func(d time.Duration, measure func()) time.Duration {
+	b.countSyncs(ctx, systems, b.Duration/30, func(d time.Duration, measure func()) {
 		args := []string{"-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e", fmt.Sprint("inject=fsync,fdatasync:delay_exit=", d.Microseconds())}
 		processes := slices.Concat(db.processes(), pids(c.nodes...)())
 		for _, pid := range processes {
@@ -51,26 +47,24 @@ func deployed(ctx context.Context, b *bench) {
 		})
 		measure()
 		check(strace.Stop(startTimeout))
-		return d
 	})
 	transferred(ctx, pools)
 }
 
-// calibrate adjusts the delay of each packet so that a round trip takes 1 ms, and records how long one then takes.
-func (b *bench) calibrate(delay *atomic.Int64, roundTrip func(n int) time.Duration) {
-	for range 3 { // the kernel and the processes need a part of the millisecond
-		delay.Store(max(0, delay.Load()+int64(time.Millisecond-roundTrip(15))/2))
+// calibrate adjusts the delay of each packet so that a round trip takes the wanted time, and records how long one then takes.
+func (b *bench) calibrate(delay *atomic.Int64, roundTrip func(n int) time.Duration, wanted time.Duration) {
+	for range 3 { // the kernel and the processes need a part of that time
+		delay.Store(max(0, delay.Load()+int64(wanted-roundTrip(15))/2))
 	}
-	b.add("echo", apart, roundTripTime, milliseconds(roundTrip(25)))
+	b.add("echo", wanted.String(), roundTripTime, milliseconds(roundTrip(25)))
 }
 
-// count measures commits, each at rest, while something takes one step and while it takes two. slowed calls measure
-// while it takes about d, and returns how long it took.
-func (b *bench) count(ctx context.Context, systems []*system, what string, step time.Duration, slowed func(d time.Duration, measure func()) time.Duration) {
-	var took [2]time.Duration
+// countSyncs measures commits, each at rest, while a sync takes one step and while it takes two. slowed calls measure
+// while each sync is delayed by d.
+func (b *bench) countSyncs(ctx context.Context, systems []*system, step time.Duration, slowed func(d time.Duration, measure func())) {
 	latencies := [2]map[*system][]float64{{}, {}}
-	for i := range took {
-		took[i] = slowed(time.Duration(i+1)*step, func() {
+	for i := range latencies {
+		slowed(time.Duration(i+1)*step, func() {
 			for _, s := range systems {
 				for range 1 + b.Rounds { // the first one checks its connections
 					retry(ctx, s, func() {
@@ -85,9 +79,9 @@ func (b *bench) count(ctx context.Context, systems []*system, what string, step 
 		})
 	}
 	for _, s := range systems {
-		n := (median(latencies[1][s][1:]) - median(latencies[0][s][1:])) / milliseconds(took[1]-took[0])
-		b.add(s.name, apart, what, n)
-		logf("%s waits for %.1f %s", s.name, n, what)
+		n := (median(latencies[1][s][1:]) - median(latencies[0][s][1:])) / milliseconds(step)
+		b.add(s.name, apart, syncs, n)
+		logf("%s waits for %.1f syncs", s.name, n)
 	}
 }
 

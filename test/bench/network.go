@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -19,21 +20,25 @@ const (
 
 	withGo = "go-concordat"
 
-	// The conditions of network.
-	twoDatabases, fourDatabases, hotRow = "1 client, 2 databases", "1 client, 4 databases", "4 clients, hot row"
+	// The conditions of network that the chart shows.
+	nearTwoDatabases = "1 ms, 1 client, 2 databases"
+	farTwoDatabases  = "5 ms, 1 client, 2 databases"
 )
 
 // networkLoad is a closed loop of transfers, each with one UPDATE in each of the first databases.
 type networkLoad struct {
 	name               string
+	roundTrip          time.Duration
 	callers, databases int
 	accounts           uint64 // used in turn
 }
 
 var networkLoads = []networkLoad{
-	{name: twoDatabases, callers: 1, databases: 2, accounts: accounts},
-	{name: fourDatabases, callers: 1, databases: 4, accounts: accounts},
-	{name: hotRow, callers: hotRowCallers, databases: 2, accounts: 1},
+	{name: nearTwoDatabases, roundTrip: time.Millisecond, callers: 1, databases: 2, accounts: accounts},
+	{name: "1 ms, 1 client, 4 databases", roundTrip: time.Millisecond, callers: 1, databases: 4, accounts: accounts},
+	{name: "1 ms, 4 clients, hot row", roundTrip: time.Millisecond, callers: hotRowCallers, databases: 2, accounts: 1},
+	{name: farTwoDatabases, roundTrip: 5 * time.Millisecond, callers: 1, databases: 2, accounts: accounts},
+	{name: "5 ms, 4 clients, hot row", roundTrip: 5 * time.Millisecond, callers: hotRowCallers, databases: 2, accounts: 1},
 }
 
 // networkClient is an application that can run a networkLoad.
@@ -52,8 +57,8 @@ type networkLedgers struct {
 	commits [networkDatabases]atomic.Int64 // that the applications have reported, by database
 }
 
-// network compares Concordat with Narayana while a round trip between any two processes takes 1 ms. The loads are
-// light, so that round trips and syncs decide rather than the processors.
+// network compares Concordat with Narayana while a round trip between any two processes takes 1 ms or 5 ms. The
+// loads are light, so that round trips and syncs decide rather than the processors.
 func network(ctx context.Context, b *bench) {
 	delay, roundTrip := delayLoopback(ctx), b.startEcho()
 	l := b.startNetworkLedgers(ctx)
@@ -66,7 +71,7 @@ func network(ctx context.Context, b *bench) {
 	for round := range 2 * b.Rounds {
 		for _, load := range networkLoads {
 			b.turn(round)
-			b.calibrate(delay, roundTrip)
+			b.calibrate(delay, roundTrip, load.roundTrip)
 			for _, i := range rand.Perm(len(clients)) {
 				l.measureRound(ctx, load, clients[i], b.Duration/3)
 			}
@@ -100,20 +105,19 @@ func (l *networkLedgers) startClients(ctx context.Context) []networkClient {
 	start(withPython, append(l.bed.pythonCommand(ctx), l.dsns...))
 
 	spring := l.bed.newSpring(ctx, hotRowCallers)
-	java := func(options ...string) []string {
+	quickStart := func(options ...string) []string {
 		// With the optimizing compiler, each JVM would need minutes of warm-up.
-		return spring.command(l.dsns, append(options, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")...)
+		return append(options, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")
 	}
-	start(withConcordat, java(concordatProfile))
+	start(withConcordat, spring.command(l.dsns, quickStart(concordatProfile)...))
 	if l.bed.Tree != here {
 		return clients
 	}
 
-	startNarayana := func(name string, options ...string) { start(name, java(spring.narayana(name, options...)...)) }
 	newStore := func() string { return jdbcStore(must(l.servers[0].create(ctx))) }
-	startNarayana(withJDBCStore, newStore())
-	startNarayana(withAsyncPrepare, newStore(), "-DCoordinatorEnvironmentBean.asyncPrepare=true")
-	startNarayana(withFileStore)
+	start(withJDBCStore, spring.command(l.dsns, spring.narayana(withJDBCStore, quickStart(newStore())...)...))
+	start(withTunedJDBCStore, spring.tunedNarayana(withTunedJDBCStore, l.dsns, quickStart(newStore())...))
+	start(withTunedFileStore, spring.tunedNarayana(withTunedFileStore, l.dsns, quickStart()...))
 	return clients
 }
 
@@ -202,28 +206,28 @@ func (l *networkLedgers) audit(ctx context.Context) {
 	logf("%s: the databases have exactly the %d reported transfers", l.bed.Tree, l.commits[0].Load())
 }
 
-// speedups returns, for each round, how many times as fast as Narayana's JDBC store a system was: by throughput on
-// the hot row, and otherwise by median latency.
+// speedups returns, for each round, how many times as fast as Narayana's tuned JDBC store a system was: by throughput
+// on the hot row, and otherwise by median latency.
 func (r *results) speedups(system, load string) []float64 {
-	if load == hotRow {
-		return ratio(r.values(system, load, commitRate), r.values(withJDBCStore, load, commitRate))
+	if strings.HasSuffix(load, "hot row") {
+		return ratio(r.values(system, load, commitRate), r.values(withTunedJDBCStore, load, commitRate))
 	}
-	return ratio(r.values(withJDBCStore, load, p50), r.values(system, load, p50))
+	return ratio(r.values(withTunedJDBCStore, load, p50), r.values(system, load, p50))
 }
 
 // networkTable shows the results of network in this tree.
 func (r *results) networkTable() string {
-	if len(r.speedups(withConcordat, hotRow)) == 0 {
+	if len(r.speedups(withConcordat, nearTwoDatabases)) == 0 {
 		return ""
 	}
 
-	table := "| load | system | p50 ms | worst ms | commits per second | speed relative to the JDBC store (95 % confidence) |\n|---|---|---:|---:|---:|---:|\n"
+	table := "| load | system | p50 ms | worst ms | commits per second | speed relative to the tuned JDBC store (95 % confidence) |\n|---|---|---:|---:|---:|---:|\n"
 	for _, load := range networkLoads {
 		group := "**" + load.name + "** "
-		for _, system := range []string{withJDBCStore, withAsyncPrepare, withFileStore, withConcordat, withGo, withPython} {
+		for _, system := range []string{withTunedJDBCStore, withJDBCStore, withTunedFileStore, withConcordat, withGo, withPython} {
 			values := func(name string) []float64 { return r.values(system, load.name, name) }
 			speed := "1"
-			if system != withJDBCStore {
+			if system != withTunedJDBCStore {
 				speed = withConfidence(r.speedups(system, load.name))
 			}
 
@@ -232,5 +236,6 @@ func (r *results) networkTable() string {
 			group = ""
 		}
 	}
-	return table + fmt.Sprintf("\nThe measured round trip was %s ms.\n", spread(r.values("echo", apart, roundTripTime)))
+	measured := func(wanted time.Duration) string { return spread(r.values("echo", wanted.String(), roundTripTime)) }
+	return table + fmt.Sprintf("\nThe measured round trips were %s ms and %s ms.\n", measured(time.Millisecond), measured(5*time.Millisecond))
 }

@@ -97,7 +97,7 @@ func (r *results) quotientTable() (table string) {
 func (r *results) summary() string {
 	tables := []string{r.table(perSecond, p50, p99, nodeCPU, otherCPU, diskWritten, memory), r.networkTable(), r.branchTable(), r.serializableTable(), r.table(failedTransactions, commitRate, p99), r.table(requestsEach), r.table(idleCPU),
 		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls), r.table(untilSettled), r.table(untilDrained),
-		r.table(commitsHeld, longestCall, failedCalls), r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
+		r.table(commitsHeld, longestCall, failedCalls), r.table(syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }
 

@@ -39,7 +39,6 @@ const (
 	peakUnderLoad  = "MiB at most, under load"
 	peakAtRestart  = "MiB at most, at a restart"
 	roundTripTime  = "ms for a round trip"
-	roundTrips     = "round trips"
 	syncs          = "syncs"
 	preparedAtKill = "prepared branches"
 	untilUnlocked  = "s until no row is locked"

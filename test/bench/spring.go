@@ -17,8 +17,13 @@ import (
 
 // The systems of the application in the folder spring.
 const (
-	withConcordat, withFileStore    = "spring-concordat", "spring-narayana-file"
-	withJDBCStore, withAsyncPrepare = "spring-narayana-jdbc", "spring-narayana-jdbc-async"
+	withConcordat = "spring-concordat"
+	withFileStore = "spring-narayana-file"
+	withJDBCStore = "spring-narayana-jdbc"
+
+	// See spring.tunedNarayana.
+	withTunedFileStore = withFileStore + "-tuned"
+	withTunedJDBCStore = withJDBCStore + "-tuned"
 )
 
 // concordatProfile is the JVM's option for Concordat.
@@ -157,6 +162,13 @@ func (s spring) command(dsns []string, options ...string) []string {
 // narayana adds the JVM's options for Narayana to the given ones.
 func (s spring) narayana(name string, options ...string) []string {
 	return append(options, "-Dspring.profiles.active=narayana", "-Dnarayana.node-identifier="+name, "-Dnarayana.log-dir="+filepath.Join(s.dir, name))
+}
+
+// tunedNarayana is command for the configuration of Narayana with the fewest sequential round trips. It prepares the
+// branches concurrently, and has a driver that sends BEGIN together with the first statement.
+func (s spring) tunedNarayana(name string, dsns []string, options ...string) []string {
+	s.classPath = filepath.Join(s.Source, "test/bench/spring/target/xa-driver.jar") + ":" + s.classPath
+	return s.command(dsns, append(s.narayana(name, options...), "-DCoordinatorEnvironmentBean.asyncPrepare=true")...)
 }
 
 // jdbcStore returns the JVM's option that moves Narayana's log from files into a database.
