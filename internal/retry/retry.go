@@ -26,6 +26,14 @@ func Backoff(first, last time.Duration) backoff.ExponentialBackOff {
 	return backoff.ExponentialBackOff{InitialInterval: first, RandomizationFactor: 0.25, Multiplier: 2, MaxInterval: last}
 }
 
+// ElectionBackoff is Backoff for a caller that may be waiting for an election. Its delays grow by only a quarter, because
+// delays that double could double the pause that the caller sees.
+func ElectionBackoff(first, last time.Duration) backoff.ExponentialBackOff {
+	delays := Backoff(first, last)
+	delays.Multiplier = 1.25
+	return delays
+}
+
 // Tries yields the number of each try, from 1: the first at once, even if ctx has ended, and the others after the
 // delays of Backoff. It stops when ctx ends.
 func Tries(ctx context.Context, first, last time.Duration) iter.Seq[int] {

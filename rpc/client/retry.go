@@ -90,11 +90,11 @@ func (r *retrier) pause(ctx context.Context, e *rpc.Error, redirected bool) erro
 	}
 	r.redirected = false
 	if overloaded := e.Reason == rpc.ReasonOverloaded; r.delays == nil || overloaded != r.overloaded {
-		first, last := retryMin, retryMax
+		delays := retry.ElectionBackoff(retryMin, retryMax)
 		if overloaded {
-			first, last = max(e.RetryAfter, retryMax), overloadMax
+			delays = retry.Backoff(max(e.RetryAfter, retryMax), overloadMax)
 		}
-		r.delays, r.overloaded = new(retry.Backoff(first, last)), overloaded
+		r.delays, r.overloaded = &delays, overloaded
 	}
 	return retry.Sleep(ctx, max(r.delays.NextBackOff(), e.RetryAfter))
 }

@@ -47,7 +47,7 @@ func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, me
 	deadline, limited := ctx.Deadline()
 	answerBy := deadline.Add(-min(time.Until(deadline)/4, answerTime))
 
-	for delays := retry.Backoff(retryMin, retryMax); ; {
+	for delays := retry.ElectionBackoff(retryMin, retryMax); ; {
 		r, err := atLeaderOnce(ctx, s, method, req, local)
 		if err == nil || isForwarded(ctx) { // the forwarding node retries
 			return r, err

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
@@ -79,7 +80,9 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 	}
 }
 
-// pause waits between tries, and returns false if ctx ends first.
+// pause waits between tries, and returns false if ctx ends first. The pauses grow slowly, so that a caller does not
+// sleep long past the end of an election.
 func pause(ctx context.Context, tries int) bool {
-	return contexts.Sleep(ctx, min(10*time.Millisecond<<min(tries, 6), 500*time.Millisecond))
+	milliseconds := min(10*math.Pow(1.25, float64(tries)), 500)
+	return contexts.Sleep(ctx, time.Duration(milliseconds)*time.Millisecond)
 }

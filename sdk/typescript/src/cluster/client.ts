@@ -26,7 +26,8 @@ export interface Tries {
   onRepeat?(): void;
 }
 
-export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 2 ** tries, 500), signal);
+/** The pauses grow slowly, so that a caller does not sleep long past the end of an election. */
+export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 1.25 ** tries, 500), signal);
 
 export class Cluster {
   /** The Submits that are unanswered and being repeated. */

@@ -213,15 +213,19 @@ Runtime = Threads | Asyncio
 
 
 class Backoff:
-    """Pauses that double from 10 ms. The deadline is a time of time.monotonic."""
+    """Pauses that grow from 10 ms. The deadline is a time of time.monotonic.
 
-    def __init__(self, runtime: Runtime, deadline: float, longest: float = MAX_PAUSE) -> None:
+    By default they grow slowly, so that a caller does not sleep long past the end of an election.
+    """
+
+    def __init__(self, runtime: Runtime, deadline: float, longest: float = MAX_PAUSE, factor: float = 1.25) -> None:
         self._runtime, self._deadline, self._longest, self._next = runtime, deadline, longest, 0.01
+        self._factor = factor
 
     async def pause(self) -> bool:
         """Return False at once if there is no time for another try."""
         if time.monotonic() + self._next >= self._deadline:
             return False
         await self._runtime.sleep(self._next)
-        self._next = min(2 * self._next, self._longest)
+        self._next = min(self._factor * self._next, self._longest)
         return True

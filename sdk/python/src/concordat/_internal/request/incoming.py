@@ -245,7 +245,7 @@ class IncomingRequest:
         """Poll a prepared branch until it is settled, and then run the callbacks."""
         request = self._request
         marker_ends = min(request.state.expires, request.hold.first.expires if request.hold else math.inf) + MARKER_LIFE
-        backoff = Backoff(request.runtime, marker_ends, longest=1)
+        backoff = Backoff(request.runtime, marker_ends, longest=1, factor=2)
         while await backoff.pause():
             try:
                 outcome = await branch.run(branch.outcome)

@@ -136,7 +136,7 @@ final class Retry {
         }
 
         boolean seenUndecided = false;
-        for (long pause = 10; ; pause = Math.min(2 * pause, ClusterClient.MAX_PAUSE)) {
+        for (long pause = 10; ; pause = ClusterClient.nextPause(pause)) {
             ClusterClient.Reply reply;
             try {
                 reply = cluster.check(chosenId, deadline);

@@ -223,7 +223,7 @@ public final class ClusterClient {
                     "the client has no nodes: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
                             + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
         }
-        for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
+        for (long pause = 10; ; pause = nextPause(pause)) {
             boolean blocked = beforeRun && unansweredSubmits.get() > 0;
             Status found = blocked ? null : find(id, Math.max(deadline, Timers.now() + MIN_TRY_TIMEOUT));
             if (found != null) {
@@ -432,7 +432,7 @@ public final class ClusterClient {
         String cluster = target.cluster;
 
         try {
-            for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
+            for (long pause = 10; ; pause = nextPause(pause)) {
                 long left = message.path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
                 long timeout = Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left));
                 Reply reply;
@@ -518,5 +518,10 @@ public final class ClusterClient {
         public void subscribe(Flow.Subscriber<? super ByteBuffer> subscriber) {
             (withdraw() ? bytes : BodyPublishers.noBody()).subscribe(subscriber);
         }
+    }
+
+    /** The pauses between tries grow slowly, so that a caller does not sleep long past the end of an election. */
+    public static long nextPause(long millis) {
+        return Math.min(millis + millis / 4, MAX_PAUSE);
     }
 }
