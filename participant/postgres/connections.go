@@ -51,13 +51,13 @@ func sizePools(maxBranches, limit int) poolSizes {
 }
 
 // newPool returns a pool that opens at most size connections, and closes those that it does not need.
-func (s *store) newPool(ctx context.Context, config *pgxpool.Config, size int) *pgxpool.Pool {
+func (s *store) newPool(ctx context.Context, config *pgxpool.Config, size int) *pool {
 	config = config.Copy()
 	config.MaxConns = int32(size)
 	s.limitAttempts(config)
 	config.MaxConnIdleTime, config.HealthCheckPeriod = maxUnused, closeUnusedEvery
 	p, _ := pgxpool.NewWithConfig(ctx, config) // it fails only for a size below 1
-	return p
+	return wrapPool(p)
 }
 
 // limitAttempts limits the connection attempts of a pool in number and in time. The pool lets an attempt go on when its

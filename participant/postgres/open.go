@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -48,7 +49,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
 	}
-	s := &store{options: options, sizes: sizes, refusesPayloads: refusesPayloads, connecting: make(chan struct{}, sqlbranch.MaxConnecting)}
+	s := &store{options: options, sizes: sizes, refusesPayloads: refusesPayloads, growth: rate.NewLimiter(rate.Every(growEvery), 1)}
 	s.entryUsers = semaphore.NewWeighted(int64(sizes.control / 2))
 	s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
 	s.commits = batcher{run: s.commitBatch, maxSize: maxCommits, parallel: sizes.control / 2} // the other half is for everything else

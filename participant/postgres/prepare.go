@@ -11,7 +11,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
@@ -84,7 +83,7 @@ type execution struct {
 	s     *store
 	w     participant.Work
 	owner sqlbranch.Owner
-	conn  *pgxpool.Conn
+	conn  pooledConn
 	seed  string // see sqlSeal
 	xid   uint64 // PostgreSQL's transaction id
 	// Whether PREPARE TRANSACTION and the session reset after it succeeded.
@@ -93,7 +92,7 @@ type execution struct {
 
 // execute waits for a connection and runs the branch.
 func (s *store) execute(ctx context.Context, w participant.Work) (resource.Vote, error) {
-	conn, err := s.acquireForBranch(ctx)
+	conn, err := s.acquire(ctx, s.work)
 	if err != nil {
 		return s.voteOn(ctx, pgschema.ConnectError(err))
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 )
@@ -125,7 +124,7 @@ const (
 )
 
 // release returns a branch's session to the pool. Unless isClean, it first resets it in the background.
-func (s *store) release(conn *pgxpool.Conn, isClean bool) {
+func (s *store) release(conn pooledConn, isClean bool) {
 	if isClean || s.refusesPayloads { // without a Work nothing has changed, and a reset would undo pgschema.SafePath
 		conn.Release()
 		return

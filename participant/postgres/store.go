@@ -11,8 +11,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/pgxpool"
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
@@ -26,19 +26,21 @@ type store struct {
 	options Options
 	// work executes branches, settlers runs batched COMMIT PREPARED and ROLLBACK PREPARED, and control everything
 	// else. Separate pools keep a branch that needs a second session from waiting for another branch.
-	work, control, settlers *pgxpool.Pool
+	work, control, settlers *pool
 	sizes                   poolSizes
 	dials                   dialLimit
 	sockets                 sqlbranch.Sockets
 	looks                   sqlbranch.Looks
 	connectTimeout          retry.Timeout
 	recountTimeout          retry.Timeout
-	connecting              chan struct{}       // a semaphore: see acquireForBranch
 	entryUsers              *semaphore.Weighted // see withID
 	capacity                int                 // max_prepared_transactions
 	limiter                 *sqlbranch.Limiter
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
+
+	growth *rate.Limiter // see growEvery
+	warmed time.Time     // when KeepWarm, which alone uses this field, has last used the sessions
 
 	// The result and the time of the last search of EndExpired, which alone uses them.
 	deadlines map[runningBranch]time.Time
@@ -78,8 +80,8 @@ func (s *store) Close() error {
 
 func (s *store) Name() string { return s.options.Name }
 
-func (s *store) pools() []*pgxpool.Pool {
-	return []*pgxpool.Pool{s.work, s.control, s.settlers}
+func (s *store) pools() []*pool {
+	return []*pool{s.work, s.control, s.settlers}
 }
 
 // maxPrepared returns this process's limit on prepared branches. It leaves half of the capacity to another
@@ -145,38 +147,6 @@ func (d *dialLimit) report(err error) {
 	if limited := d.err != nil; connectFailed || limited && !callerGaveUp {
 		d.err = err
 	}
-}
-
-// acquire gets a connection from pool, subject to the dialLimit.
-func (s *store) acquire(ctx context.Context, pool *pgxpool.Pool) (*pgxpool.Conn, error) {
-	if err := s.dials.check(time.Now()); err != nil {
-		return nil, err
-	}
-
-	// An attempt that Use has ended says nothing about the new instance, and must not fail the first calls to it.
-	sameInstance := s.sockets.Context()
-	conn, err := pool.Acquire(ctx)
-	if sameInstance.Err() == nil {
-		s.dials.report(err)
-	}
-	return conn, err
-}
-
-// acquireForBranch gets a connection for a branch's work, without causing a connection storm.
-//
-// After a failover, all waiting branches arrive at an agent whose pool is empty. A new session costs the server far
-// more than a branch, so if each opened one, none would finish until all had connected. Instead they queue, and most
-// then get a connection that an earlier branch has returned.
-func (s *store) acquireForBranch(ctx context.Context) (*pgxpool.Conn, error) {
-	if s.work.Stat().IdleConns() == 0 {
-		select {
-		case s.connecting <- struct{}{}:
-			defer func() { <-s.connecting }()
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
-	}
-	return s.acquire(ctx, s.work)
 }
 
 // withControl runs do on a control connection and marks transient errors.

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -21,6 +22,9 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 		if req.GetBusy() { // a standby must be ready to take over: its connections open, and the branches known
 			s.activity.markBusy()
 		}
+		if req.GetBusy() && req.GetStandby() {
+			s.keepWarm()
+		}
 	}
 	b := s.fence.binding.Load()
 	prepared, oldest := s.oldest()
@@ -30,6 +34,18 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(), Orphans: s.apps.orphans(time.Now()),
 	}, nil
+}
+
+// keepWarm calls sqldb.Warmer in the background, unless a call is running or the database does not answer in time.
+func (s *Server) keepWarm() {
+	db, ok := s.rm.(sqldb.Warmer)
+	if !ok || s.reach.failing.Load() || s.warming.Swap(true) {
+		return
+	}
+	s.spawn(func(ctx context.Context) {
+		defer s.warming.Store(false)
+		db.KeepWarm(ctx)
+	})
 }
 
 // ListPrepared returns one page of the prepared branches. It does not call the resource manager, so a branch that

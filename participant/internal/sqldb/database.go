@@ -70,6 +70,13 @@ type ConnectionLimiter interface {
 	ConnectionLimits(ctx context.Context) (*pb.ConnectionLimits, error)
 }
 
+// Warmer is an optional interface for a Database that needs other sessions after a takeover than as a standby.
+type Warmer interface {
+	// KeepWarm opens those sessions, or keeps them open for a few more seconds. The Server calls it about twice a second,
+	// never concurrently, while the leader sends work to another endpoint.
+	KeepWarm(ctx context.Context)
+}
+
 // Marker is the row that a committed application branch has left.
 type Marker struct {
 	receipt.Branch

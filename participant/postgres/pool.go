@@ -1,0 +1,144 @@
+package postgres
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"golang.org/x/time/rate"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+)
+
+// After a change of the leader, all waiting work arrives at an agent that has been a standby. pgxpool opens a connection
+// for each caller that finds none idle, and the caller then waits for that very connection. A login costs the server far
+// more than a branch, so nothing would finish until all callers had logged in.
+//
+// A standby of a busy database therefore keeps a session open in each pool, and callers queue for the open sessions while
+// the pool grows. The options of pgxpool offer neither: MinConns would also apply to an idle database.
+
+const (
+	// warmEvery is how often a standby uses its sessions. It is shorter than maxUnused, and longer than the second after
+	// which pgxpool tests a connection.
+	warmEvery = 2 * time.Second
+
+	// growEvery is how often the pools of a store open another session while the open ones are serving the queue. Logins
+	// slow those down, so unlimited growth would make the queue longer, and cause still more logins.
+	growEvery = 100 * time.Millisecond
+)
+
+// pool is a pgxpool.Pool that causes no connection storm. Get its connections with store.acquire.
+type pool struct {
+	*pgxpool.Pool
+	growing  chan struct{} // a semaphore for the callers that open a connection
+	released chan struct{} // each release wakes one waiting caller
+	releases atomic.Uint64
+}
+
+func wrapPool(p *pgxpool.Pool) *pool {
+	return &pool{
+		Pool:     p,
+		growing:  make(chan struct{}, sqlbranch.MaxConnecting),
+		released: make(chan struct{}, p.Stat().MaxConns()),
+	}
+}
+
+// pooledConn is a connection that was acquired from a pool.
+type pooledConn struct {
+	*pgxpoolConn
+	pool *pool
+}
+
+// pgxpoolConn keeps the name of the embedded field from hiding the method Conn.
+type pgxpoolConn = pgxpool.Conn
+
+// Release returns the connection to its pool.
+func (c pooledConn) Release() {
+	c.pgxpoolConn.Release()
+	c.pool.releases.Add(1)
+	select {
+	case c.pool.released <- struct{}{}:
+	default:
+	}
+}
+
+// wouldGrow reports whether Acquire would open a connection now.
+func (p *pool) wouldGrow() bool {
+	stat := p.Stat()
+	return stat.IdleConns() == 0 && stat.TotalConns() < stat.MaxConns()
+}
+
+// awaitTurn waits until Acquire would open no connection, or until the caller may open one. Unless there is an error, the
+// caller must call done after Acquire.
+func (p *pool) awaitTurn(ctx context.Context, growth *rate.Limiter) (done func(), err error) {
+	for mayGrow := false; p.wouldGrow(); {
+		mayGrow = mayGrow || p.Stat().TotalConns() == 0 || growth.Allow()
+		var growing chan struct{}
+		var timeout <-chan time.Time
+		if mayGrow {
+			growing = p.growing
+		} else {
+			timeout = time.After(growEvery)
+		}
+
+		releases := p.releases.Load()
+		select {
+		case <-p.released:
+		case <-timeout:
+			mayGrow = p.releases.Load() == releases // the open sessions may all be waiting for locks
+		case growing <- struct{}{}:
+			return func() { <-p.growing }, nil
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	return func() {}, nil
+}
+
+// acquire gets a connection from p, subject to the dialLimit.
+func (s *store) acquire(ctx context.Context, p *pool) (pooledConn, error) {
+	done, err := p.awaitTurn(ctx, s.growth)
+	if err != nil {
+		return pooledConn{}, err
+	}
+	defer done()
+
+	if err := s.dials.check(time.Now()); err != nil {
+		return pooledConn{}, err
+	}
+
+	// An attempt that Use has ended says nothing about the new instance, and must not fail the first calls to it.
+	sameInstance := s.sockets.Context()
+	conn, err := p.Acquire(ctx)
+	if sameInstance.Err() == nil {
+		s.dials.report(err)
+	}
+	return pooledConn{conn, p}, err
+}
+
+var _ sqldb.Warmer = (*store)(nil)
+
+// KeepWarm implements sqldb.Warmer. The agent's background loops keep the control pool warm.
+func (s *store) KeepWarm(ctx context.Context) {
+	if time.Since(s.warmed) < warmEvery {
+		return
+	}
+	s.warmed = time.Now()
+
+	ctx, cancel := context.WithTimeout(ctx, cleanTimeout)
+	defer cancel()
+	pools := []*pool{s.settlers}
+	if !s.refusesPayloads {
+		pools = append(pools, s.work)
+	}
+	for _, p := range pools {
+		if slowLogin := p.Stat().ConstructingConns() > 0; slowLogin {
+			return
+		}
+		if conn, err := s.acquire(ctx, p); err == nil {
+			conn.Release()
+		}
+	}
+}
