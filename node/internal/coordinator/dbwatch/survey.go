@@ -80,6 +80,7 @@ type survey struct {
 
 // survey asks all agents. See ListInstancesRequest for testWrite.
 func (w *watcher) survey(ctx context.Context, testWrite string) survey {
+	w.client.CompleteTakeover(ctx) // an operator's request may come before the first round
 	w.hasNewAgent.Store(false)
 	endpoints := w.client.EndpointsInUseFirst()
 

@@ -2,6 +2,7 @@ package participants
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -48,6 +49,11 @@ type Client struct {
 	probed   chan struct{} // see Probed
 	failure  chan struct{} // see Failures
 
+	// deferral ends when there is a reason not to defer the first round of probes any longer. See takeOver.
+	deferral    context.Context
+	endDeferral context.CancelFunc
+	tookOver    chan struct{} // closed when takeOver has returned
+
 	lastResponse  atomic.Int64  // State.Now at the last successful call, or 0
 	hasDatabase   atomic.Bool   // by the record that Refresh has last read, which precedes any call
 	busyUntil     atomic.Int64  // in State.Now; see Busy
@@ -60,12 +66,14 @@ type Client struct {
 
 func (cs *Clients) newClient(name string) *Client {
 	cs.Metrics.AddParticipant(name)
+	deferral, endDeferral := context.WithCancel(cs.State.Ctx)
 	return &Client{
 		Name: name, owner: cs, state: cs.State, createdBeforeReady: !cs.serving.Load(), problem: errNotProbed,
 		active:      limit.Quota{Capacity: cs.MaxActive, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
 		undelivered: limit.Quota{Capacity: cs.MaxUndelivered},
 		releasing:   limit.Quota{Capacity: maxReleasing},
 		probeNow:    make(chan struct{}, 1), probed: make(chan struct{}), failure: make(chan struct{}, 1), spare: map[string]*rpc.Conn{},
+		deferral: deferral, endDeferral: endDeferral, tookOver: make(chan struct{}),
 	}
 }
 

@@ -88,8 +88,11 @@ func (cs *Clients) Get(name string) *Client {
 	byName[name] = p
 	cs.byName.Store(&byName)
 	if !cs.closed {
-		cs.wg.Go(func() { p.run(cs.State.Ctx) })
-		cs.wg.Go(func() { cs.Hooks.Watch(cs.State.Ctx, name) })
+		cs.wg.Go(func() {
+			p.takeOver(cs.State.Ctx)
+			cs.wg.Go(func() { cs.Hooks.Watch(cs.State.Ctx, name) })
+			p.run(cs.State.Ctx)
+		})
 	}
 	return p
 }
@@ -105,13 +108,22 @@ func (cs *Clients) Close() {
 	cs.wg.Wait()
 }
 
-// AwaitProbes waits up to timeout for the first probe of each participant.
+// AwaitProbes waits up to timeout for the first probe of each participant. Once the leader takes requests, that includes
+// the probes that it has deferred, so that a request does not mistake their endpoints for unreachable ones.
 func (cs *Clients) AwaitProbes(ctx context.Context, timeout time.Duration, participants []*fsm.Participant) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var clients []*Client
 	for _, p := range participants {
 		clients = append(clients, cs.Get(p.Name)) // starts the probes, which run concurrently
+	}
+
+	if cs.serving.Load() {
+		var takeovers sync.WaitGroup
+		for _, p := range clients {
+			takeovers.Go(func() { p.CompleteTakeover(ctx) })
+		}
+		takeovers.Wait()
 	}
 	for _, p := range clients {
 		select {

@@ -109,6 +109,7 @@ func (p *Client) NoteFailure() {
 	if !p.hasDatabase.Load() {
 		return
 	}
+	p.endDeferral()
 	select {
 	case p.failure <- struct{}{}:
 	default:

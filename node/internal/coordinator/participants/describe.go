@@ -16,12 +16,7 @@ import (
 
 // describe calls Describe. If the endpoint has the wrong certificate, the error says whose it is.
 func (cs *Clients) describe(ctx context.Context, conn *rpc.Conn, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
-	req.Nodes = map[string]string{}
-	for _, id := range cs.State.Replica.MemberNodes() {
-		if address := replicated.AddressOf(cs.State.Replica, id); address != "" {
-			req.Nodes[id] = address
-		}
-	}
+	req.Nodes = cs.nodeAddresses()
 	d, err := pb.NewParticipantClient(conn).Describe(ctx, req)
 	switch rejected := conn.Rejected(); {
 	case err == nil || rejected == nil:
@@ -35,6 +30,17 @@ func (cs *Clients) describe(ctx context.Context, conn *rpc.Conn, req *pb.Describ
 	default:
 		return nil, rpc.Errorf(rpc.ReasonUnreachable, "fails the TLS handshake: %w", rejected)
 	}
+}
+
+// nodeAddresses returns the gRPC addresses of the members, by node id.
+func (cs *Clients) nodeAddresses() map[string]string {
+	addresses := map[string]string{}
+	for _, id := range cs.State.Replica.MemberNodes() {
+		if address := replicated.AddressOf(cs.State.Replica, id); address != "" {
+			addresses[id] = address
+		}
+	}
+	return addresses
 }
 
 const describeTimeout = 2 * time.Second

@@ -50,6 +50,7 @@ func (p *Client) HasBeenProbed() bool {
 
 // RequestProbe has the next round of probes start at once. It does not wait for it.
 func (p *Client) RequestProbe() {
+	p.endDeferral()
 	select {
 	case p.probeNow <- struct{}{}:
 	default:
