@@ -10,8 +10,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
-	"github.com/concordat-tx/concordat/rpc/client"
-	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -41,30 +39,17 @@ func agents(ctx context.Context, b *bench) {
 		c, dsns := bed.startLedgers(ctx, db)
 		c.assignGroups(ctx)
 
-		var clients []*client.Client
-		var library *concordat.Client
-		connect := func() { clients, library = bed.connect(c.Addresses()), c.library(c.Nodes...) }
-		reconnect := func() {
-			for _, old := range clients {
-				check(old.Close())
-			}
-			library.Close()
-			connect()
-		}
-		connect()
-		pools, interactive, _ := c.interactive(db, dsns, func() *concordat.Client { return library })
-		submitted := c.system(db.name+"-submitted", func() []*client.Client { return clients }, nil, db.transfer)
-		for _, s := range []*system{interactive, submitted} {
+		t := c.newTransfers(db, dsns)
+		for _, s := range t.systems {
 			s.name += shape
 			s.others = func() []int { return append(db.processes(), pids(c.others...)()...) }
 			rows = append(rows, row{s, 64, false})
 			losses = append(losses, func() {
-				// After a fault, an old client may still use a follower, which would spare it the next one.
-				reconnect()
-				c.loseLeader(ctx, s, afterKill, c.killLeader)
-				reconnect()
-				c.loseLeader(ctx, s, afterPartition, c.cutOffLeader)
-				transferred(ctx, pools)
+				t.prepareForFault(ctx)
+				c.loseLeader(ctx, s, transferRate, afterKill, c.killLeader)
+				t.prepareForFault(ctx)
+				c.loseLeader(ctx, s, transferRate, afterPartition, c.cutOffLeader)
+				transferred(ctx, t.pools)
 			})
 		}
 	}
@@ -105,11 +90,12 @@ func (c *cluster) awaitHealthy(ctx context.Context) {
 
 // loseLeader measures the time from a fault to the first commit of a transfer that was due after it, and the
 // longest call.
-func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, fault func(context.Context, *localcluster.Node) (began time.Time, repair func())) {
+func (c *cluster) loseLeader(ctx context.Context, s *system, rate float64, condition string, fault func(context.Context, *localcluster.Node) (began time.Time, repair func())) {
 	c.findLeader(ctx)
-	l := startLoad(ctx, s, sessions, transferRate)
+	c.bed.warmUp(ctx, s, 2, 3*c.bed.Warmup) // so that the start of the load leaves no backlog
+	l := startLoad(ctx, s, sessions, rate)
 	defer l.stop()
-	sleep(ctx, 2*c.bed.Warmup)
+	sleep(ctx, c.bed.Duration)
 
 	began, repair := fault(ctx, c.Nodes[c.leader])
 	c.bed.addTime(s.name, condition, untilCommit, l.pauseAfter(ctx, began))

@@ -188,8 +188,8 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, timesReference, idleCPU, untilAnswer, untilSettled, untilDrained) {
-		if f.Tree == here || f.Name == p50 && !strings.HasPrefix(f.Condition, clients(1)) {
+	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, timesReference, idleCPU, untilAnswer, untilCommit, longestCall, untilSettled, untilDrained) {
+		if f.Tree == here || f.Name == p50 && !strings.Contains(f.Condition, clients(1)) {
 			continue
 		}
 		base, now := r.valuesOf(f.Tree, f.System, f.Condition, f.Name), r.values(f.System, f.Condition, f.Name)
