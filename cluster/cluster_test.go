@@ -6,6 +6,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -48,6 +49,8 @@ type testCluster struct {
 	peers  []Peer
 	nodes  []*testNode
 	adjust func(*Config) // applies to every start
+
+	blockedAPIs sync.Map // has the ids of two nodes if the first cannot reach the API of the second
 }
 
 // withNodes runs a test in virtual time, so a busy machine causes no timeouts. The n nodes have not started.
@@ -130,6 +133,14 @@ func (c *testCluster) tryStart(node *testNode) error {
 	if err != nil {
 		return err
 	}
+	id := node.id
+	r.WatchHealth(func(ctx context.Context, to string) error {
+		if _, blocked := c.blockedAPIs.Load([2]string{id, to}); blocked {
+			<-ctx.Done()
+		}
+		return ctx.Err()
+	})
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	node.replica, node.stop, node.done = r, cancel, done

@@ -51,7 +51,7 @@ func TestLateFollowerDoesNotSplitTheVote(t *testing.T) {
 		})
 
 		for rank := range 2 {
-			for delay := time.Duration(0); delay <= 50*time.Millisecond; delay += latency {
+			for delay := time.Duration(0); delay <= 50*time.Millisecond; delay += requestTime {
 				leader := c.leader()
 				late, term := c.others(leader)[rank], leader.term()
 				slow.Store(&slowProbe{link{late.address, leader.address}, delay})

@@ -46,6 +46,8 @@ func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Conte
 		}
 		select {
 		case elected = <-r.changes: // true after true is a loss followed by a reelection
+		case <-r.gaveWay: // Raft reports the loss only after its lease, or never if its main loop is stuck
+			elected = r.leads(r.raft.Load().CurrentTerm())
 		case <-ctx.Done():
 			err = fmt.Errorf("leadership: %w", ctx.Err())
 		case <-r.alive.Done():

@@ -35,6 +35,7 @@ var _ raft.ConfigurationStore = (*machine)(nil)
 // Apply implements raft.FSM and returns a []fsm.Result. If the entry cannot be applied, Apply does not return,
 // because no later entry may be applied.
 func (m *machine) Apply(log *raft.Log) any {
+	m.replica.health.commits.End() // applying takes as long on any other node, so it is no reason to give way
 	results, err := m.apply(log)
 	if err != nil {
 		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w", m.replica.dir.File(datadir.LogFile), log.Index, log.Term, unreadable(err))

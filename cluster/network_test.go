@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// latency is how long a request takes. Without it, virtual time would stand still while nodes exchange messages.
-const latency = time.Millisecond
+// requestTime is how long a request takes. Without it, virtual time would stand still while nodes exchange messages.
+const requestTime = time.Millisecond
 
 // link identifies the dialing and the listening end of a connection by their addresses.
 type link struct{ from, to string }
@@ -86,7 +86,7 @@ type slowConn struct {
 
 func (c slowConn) Write(p []byte) (int, error) {
 	c.writes.Add(1)
-	<-time.After(latency)
+	<-time.After(requestTime)
 	return c.Conn.Write(p)
 }
 

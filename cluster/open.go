@@ -59,6 +59,7 @@ func newReplica(cfg Config) (*Replica, error) {
 		fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(cfg.Metrics),
 		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
 		lost: make(chan string, lostPeerQueue), stopped: make(chan struct{}), leaderChanged: make(chan struct{}, 1),
+		health: newHealth(cfg.Heartbeat), gaveWay: make(chan struct{}, 1), vacated: make(chan lostLeader, 1),
 		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)},
 	}
 	r.alive, r.beginClose = context.WithCancel(r.fail.dead)
@@ -82,6 +83,7 @@ func (r *Replica) open() error {
 	r.tasks.Go(r.maintainMembers)
 	r.tasks.Go(r.negotiateVersion)
 	r.tasks.Go(func() { consume(r.alive, r.lost, func(id string) { r.replaceLeader(id) }) })
+	r.tasks.Go(func() { consume(r.alive, r.vacated, r.succeed) })
 	r.tasks.Go(r.watchHeartbeats)
 	r.tasks.Go(r.takeFirstSnapshot)
 	r.tasks.Go(r.snapshotRevocations)
@@ -105,6 +107,7 @@ func (r *Replica) openFiles(deadline time.Duration) error {
 		return err
 	}
 	r.store.Background = r.mayWriteInBackground
+	r.store.Writes = r.health.writes
 	last, err := r.store.LastIndex()
 	if err != nil {
 		return fmt.Errorf("last index: %w", err)
@@ -145,7 +148,7 @@ func (r *Replica) logEnd() (committed, last uint64) {
 
 func (r *Replica) leads(term uint64) bool {
 	running := r.raft.Load()
-	return running != nil && running.State() == raft.Leader && running.CurrentTerm() == term
+	return running != nil && running.State() == raft.Leader && running.CurrentTerm() == term && !r.trans.GaveWay(term)
 }
 
 func (r *Replica) follows(leader raft.ServerID, term uint64) bool {
@@ -164,7 +167,9 @@ func (r *Replica) openNetwork() error {
 		Version: r.Version, LogEnd: r.logEnd, WaitDurable: r.store.WaitDurable, Leads: r.leads, Follows: r.follows,
 		Peers: r.cfg.peerIDs(), OnCalled: r.onCalled,
 		OnRefused: r.onRefused, OnAccepted: func(id string) { r.accepted.Store(id, true) },
-		OnLost: func(id string) { trySend(r.lost, id) },
+		OnLost:    func(id string) { trySend(r.lost, id) },
+		Health:    r.answerHealthCheck,
+		OnGaveWay: func(leader string, term uint64) { trySend(r.vacated, lostLeader{term: term, leader: leader}) },
 	})
 	r.probe(r.self)
 	if err := r.fail.error(); err != nil { // see onRefused

@@ -52,6 +52,11 @@ type Replica struct {
 	leaderChanged chan struct{} // see LeaderChanged
 	transferring  sync.Mutex    // held by TransferLeadershipTo
 
+	health   *health
+	reachAPI func(memberID string) error // see WatchHealth
+	gaveWay  chan struct{}               // tells RunLeadership that this node has given way
+	vacated  chan lostLeader             // the leader has given way
+
 	changing    chan struct{} // held for one membership change
 	removed     atomic.Bool
 	revocations chan struct{} // holds at most one request to snapshotRevocations
@@ -90,6 +95,9 @@ func (r *Replica) StateHash() (index uint64, hash string) {
 
 // submit passes one entry to Raft and waits for its index and the machine's results.
 func (r *Replica) submit(ctx context.Context, entry []byte) (index uint64, results []fsm.Result, err error) {
+	r.health.commits.Begin()
+	defer r.health.commits.End() // unless the machine has seen the commit
+
 	var future raft.ApplyFuture // written by await's goroutine, so it is read only after that has returned
 	err = r.await(ctx, func() error {
 		future = r.raft.Load().Apply(entry, 0)

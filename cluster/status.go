@@ -96,7 +96,11 @@ func (r *Replica) observeLeader(o *raft.Observation) bool {
 
 // leader is like LeaderID, but returns the member id.
 func (r *Replica) leader() string {
-	_, id := r.raft.Load().LeaderWithID()
+	running := r.raft.Load()
+	_, id := running.LeaderWithID()
+	if r.trans.GaveWay(running.CurrentTerm()) {
+		return ""
+	}
 	return string(id)
 }
 

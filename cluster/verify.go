@@ -39,6 +39,9 @@ func (r *Replica) VerifyLeader(ctx context.Context) error {
 // because each round consumes at least one of the few older responses in flight. Raft also counts learners; if
 // only they respond, the rounds end with the leader's lease.
 func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) error {
+	r.health.verifications.Begin()
+	defer r.health.verifications.End()
+
 	for {
 		running := r.raft.Load()
 		err := r.await(ctx, func() error { return running.VerifyLeader().Error() })

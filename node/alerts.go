@@ -22,6 +22,7 @@ const (
 	alertStranger    = "stranger"     // this node has refused another, or was refused
 	alertAgent       = "agent"        // this node cannot serve a database of its list
 	alertJoin        = "join"         // a learner does not catch up, or a replaced member is not removed
+	alertImpaired    = "impaired"     // this node is slow or stuck or, at the leader, another voter does not answer
 )
 
 // monitorEvery is how often a node evaluates its own alerts.
@@ -75,6 +76,10 @@ func (n *Node) monitor(ctx context.Context) {
 		if failing := n.failingAgents(); len(failing) > 0 {
 			add(alertAgent, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
 				"'concordat doctor' and the node's log have the cause; a database stays usable while another node serves it")
+		}
+		if impairments := n.replica.Impairments(n.cfg.AlertAfter); len(impairments) > 0 {
+			add(alertImpaired, len(impairments), strings.Join(impairments, "; "),
+				"check the process, the disk and the firewall of the node that is named, and stop no other node until it is healthy")
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {

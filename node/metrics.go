@@ -25,7 +25,7 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 	n.coordinator.Gauges(gauge)
 	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(n.replica.Status().SnapshotInstalls))
 
-	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0, alertAgent: 0}
+	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0, alertAgent: 0, alertImpaired: 0}
 	for _, name := range alert.Names {
 		alerts[name] = 0
 	}

@@ -178,6 +178,7 @@ func (n *Node) serve() {
 	n.wg.Go(func() { n.cfg.Credentials.Watch(ctx) })
 	n.wg.Go(func() { n.monitor(ctx) })
 	n.wg.Go(func() { n.notify(ctx, n.alerts.List) })
+	n.replica.WatchHealth(n.api.Reach)
 	n.startAgents()
 	n.log.Info("serving", "node", n.cfg.Cluster.NodeID, "listen", n.cfg.RPCListener.Addr().String(), "http", n.cfg.HTTPListener.Addr().String(), "version", Version())
 }

@@ -107,6 +107,15 @@ groups:
           description: The database stays usable while another node serves it.
           action: Run 'concordat doctor' for the cause.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#agent
+      - alert: concordat_impaired
+        expr: max by (cluster, node) (concordat_alerts{kind="impaired"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is impaired, or leads and reports an impaired follower.
+          description: A node is slow, stuck or unreachable, so the cluster may not survive the failure of another.
+          action: Run 'concordat doctor' for the node and the reason.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#impaired
       - alert: concordat_stranger
         expr: max by (cluster, node) (concordat_alerts{kind="stranger"}) > 0
         for: 30s

@@ -11,6 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/concordat-tx/concordat/cluster/internal/latency"
 )
 
 // Raft's stable-store keys for its last vote. The only other key is the current term.
@@ -29,6 +31,8 @@ type Store struct {
 	// Background, if set before the first use, reports whether StoreLogs may write these entries in the background.
 	// Every later operation waits for that write, except FirstIndex and reads of older entries.
 	Background func([]*raft.Log) bool
+	// Writes, if set before the first use, observes the writes of log entries.
+	Writes *latency.Tracker
 
 	bolt     *raftboltdb.BoltStore
 	path     string
@@ -84,10 +88,20 @@ func (s *Store) StoreLog(log *raft.Log) error { return s.StoreLogs([]*raft.Log{l
 
 // write writes and syncs entries.
 func (s *Store) write(logs []*raft.Log) error {
+	if s.Writes != nil {
+		s.Writes.Begin()
+		defer s.Writes.End()
+	}
+
 	start := time.Now()
 	err := s.watchdog.Do(s.path, "write log entries", func() error { return s.bolt.StoreLogs(logs) })
 	s.syncTime.Observe(time.Since(start).Seconds())
 	return err
+}
+
+// TestWrite commits an empty transaction, which syncs the file like a write of entries.
+func (s *Store) TestWrite() error {
+	return s.do("write an empty transaction", func() error { return s.bolt.StoreLogs(nil) })
 }
 
 // DeleteRange implements raft.LogStore.

@@ -20,11 +20,15 @@ const heartbeatTimeout = 50 * time.Millisecond
 // Consumer returns the channel from which Raft receives RPCs.
 func (t *Transport) Consumer() <-chan raft.RPC { return t.rpcs }
 
-// deliverRPCs forwards all RPCs except heartbeats to Raft until the transport closes.
+// deliverRPCs forwards all RPCs except heartbeats and control messages to Raft until the transport closes.
 func (t *Transport) deliverRPCs() {
 	for {
 		select {
 		case rpc := <-t.NetworkTransport.Consumer():
+			if message, ok := asControl(rpc); ok {
+				go t.handleControl(rpc, message) // its connection sends nothing else until the response
+				continue
+			}
 			t.recordArrival(rpc)
 			t.deliver(rpc)
 		case <-t.layer.ctx.Done():

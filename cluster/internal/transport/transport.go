@@ -45,10 +45,14 @@ type Config struct {
 	// WaitDurable waits until this node's log is durable up to index, or can no longer become so.
 	WaitDurable func(index uint64) error
 
-	OnRefused  func(*RefusedError)      // a current member, or a twin at this node's address, refused this node
-	OnCalled   func(lost *RefusedError) // a member dialed this waiting node; lost is set if it knows the node with other data
-	OnAccepted func(id string)          // a handshake with another member succeeded; must not block
-	OnLost     func(id string)          // the last incoming connection from the peer closed
+	// Health answers a health check of the leader of term.
+	Health func(term uint64, selfTest bool) (Health, error)
+
+	OnGaveWay  func(leader string, term uint64) // this node's leader has given way; must not block
+	OnRefused  func(*RefusedError)              // a current member, or a twin at this node's address, refused this node
+	OnCalled   func(lost *RefusedError)         // a member dialed this waiting node; lost is set if it knows the node with other data
+	OnAccepted func(id string)                  // a handshake with another member succeeded; must not block
+	OnLost     func(id string)                  // the last incoming connection from the peer closed
 }
 
 // SecureFunc performs the TLS handshake of a dialed or accepted connection, and returns the node id in the peer's
@@ -61,6 +65,9 @@ type Transport struct {
 	layer        *streamLayer
 	rpcs         chan raft.RPC // consumed by Raft
 	campaignTerm atomic.Uint64 // term of the latest Campaign
+
+	gaveWayIn   atomic.Uint64             // term of the latest GiveWay
+	campaignsAt atomic.Pointer[time.Time] // when this node stops standing aside
 
 	mu        sync.Mutex // guards the fields below
 	followers map[raft.ServerID]Progress
@@ -156,6 +163,11 @@ func (t *Transport) RequestVote(id raft.ServerID, address raft.ServerAddress, re
 
 // appendOnce sends one request, records the follower's Progress and plans its next commit notice.
 func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	if t.GaveWay(req.Term) {
+		_, _ = t.sendControl(id, control{Term: req.Term, GivesWay: true}) // the next heartbeat repeats it
+		return errGaveWay
+	}
+
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, address, req, resp)
 	t.mu.Lock()

@@ -12,12 +12,14 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/limit"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/rpc"
@@ -128,6 +130,24 @@ func (s *Server) peer(id string) (*rpc.Conn, error) {
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has not announced its address yet; try again", id)
 	}
 	return s.peers.Get(address, auth.Node.Named(id))
+}
+
+// Reach returns an error if the API of another node does not answer. A rejection is an answer. If the node has not
+// announced its address yet, there is no evidence against it, and Reach returns nil.
+func (s *Server) Reach(ctx context.Context, node string) error {
+	if replicated.AddressOf(s.Replica, node) == "" {
+		return nil
+	}
+	conn, err := s.peer(node)
+	if err != nil {
+		return err
+	}
+
+	_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
+	if participants.IsUnreachable(err) {
+		return err
+	}
+	return nil
 }
 
 // askTimeout is how long a node waits for an answer that it can do without: the status or the alerts of another

@@ -35,8 +35,11 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}
 	for _, a := range visibleAlerts(ctx, s.allAlerts()) {
-		out.Alerts = append(out.Alerts, fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()),
-			a.GetStartsAt().AsTime().Format(time.RFC3339)))
+		text := fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()), a.GetStartsAt().AsTime().Format(time.RFC3339))
+		if a.GetName() == "impaired" && a.GetSummary() != "" { // ListAlerts needs a working leader
+			text += ": " + a.GetSummary()
+		}
+		out.Alerts = append(out.Alerts, text)
 	}
 	slices.Sort(out.Alerts)
 	addresses := map[string]fsm.NodeAddress{}

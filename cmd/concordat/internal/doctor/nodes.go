@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -56,6 +57,10 @@ func examineNodes(sum *clusterstatus.Status) (list []Finding) {
 			case "lost_commits": // see examineLosses
 			case "ambiguous_primary":
 				list = append(list, Finding{"cluster", Broken, "alert", alert, "concordat alerts list"})
+			case "impaired": // the leader also reports other nodes
+				_, summary, _ := strings.Cut(alert, ": ")
+				list = append(list, Finding{"cluster", Broken, "impaired", cmp.Or(summary, alert),
+					"check the process, the disk and the firewall of the node that is named, and stop no other node until it is healthy"})
 			case "split", "outage": // no other check shows these
 				list = append(list, Finding{about, Broken, "alert", alert, "concordat alerts list"})
 			default:
