@@ -90,6 +90,8 @@ func (f *agentFlags) dataDirFlag(cmd *cobra.Command) {
 // check validates the flags and sets the logger.
 func (f *agentFlags) check(a *app) (err error) {
 	f.Logger, err = a.logger(a.logLevel)
+	f.spec.Log = f.Logger
+	f.spec.Output = a.buffered
 	errs := []error{
 		err,
 		fsm.CheckParticipant("--name", f.Name),
@@ -154,7 +156,7 @@ func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 }
 
 func (f *agentFlags) openSpec(ctx context.Context) (agent.Store, error) {
-	f.spec.Name, f.spec.Log = f.Name, f.Logger
+	f.spec.Name = f.Name
 	if f.dataDir != nil {
 		f.spec.KVDir = *f.dataDir
 	}
@@ -287,6 +289,7 @@ process per name, and keep its --data-dir.
 	hide(cmd.Flags(), "http-secret")
 	f.checkKind = func() (err error) {
 		o = tcc.Options{Name: f.Name, Dir: filepath.Join(*f.dataDir, "http"), URL: *serviceURL, NewIncarnation: f.spec.NewIncarnation, Logger: agent.Slog(f.Logger.Named("http"))}
+		o.Fatal = f.spec.Fatal
 		if o.Secret, err = readSecret(*secretFile, *secretText); err != nil {
 			return err
 		}

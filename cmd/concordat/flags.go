@@ -187,6 +187,16 @@ func (a *app) logger(levelName string) (hclog.Logger, error) {
 	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: daemon.LogOutput(a.stderr), JSONFormat: a.logFormat == "json"}), nil
 }
 
+// bufferStderr keeps all later writes to stderr from blocking.
+func (a *app) bufferStderr() {
+	direct, err := a.logger("error")
+	if err != nil {
+		return // the command fails with the same error
+	}
+	a.buffered = daemon.NewOutput(a.stderr, direct)
+	a.stderr = a.buffered
+}
+
 // serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them
 // until ctx is done. See auth.FindServer for the other arguments.
 func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
@@ -237,6 +247,9 @@ func (a *app) configure(cmd *cobra.Command) error {
 		return nil
 	}
 	loadErr := config.Load(cmd, a.env) // first, because the log format is a setting
+	if config.IsDaemon(cmd) {
+		a.bufferStderr()
+	}
 
 	for _, warning := range config.UnknownVariables(cmd.Root()) {
 		if log, err := a.logger("warn"); err == nil && config.IsDaemon(cmd) {

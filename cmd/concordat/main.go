@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/rpc"
 )
 
@@ -25,6 +26,8 @@ type app struct {
 	stdout io.Writer
 	stderr io.Writer
 	env    func(string) string // os.Getenv, except in tests
+
+	buffered *daemon.Output // stderr, if the command is a node or an agent
 
 	credentials string
 	insecure    bool
@@ -59,7 +62,11 @@ func (a *app) execute(ctx context.Context, args []string) int {
 	if !parsed { // wrong flags or a wrong number of arguments
 		err = usageError(err)
 	}
-	return a.report(cmd, withSources(cmd, err))
+	status := a.report(cmd, withSources(cmd, err))
+	if a.buffered != nil {
+		a.buffered.Flush()
+	}
+	return status
 }
 
 func newRootCommand(a *app) *cobra.Command {

@@ -196,6 +196,7 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 		if errors.Is(err, datadir.ErrReplace) {
 			fmt.Fprintln(a.stderr, a.replaceAdvice(cmd, cfg.Cluster.NodeID, member, err))
 		}
+		a.buffered.Flush()
 		os.Exit(exitError)
 	}
 	err = f.joinAndRun(ctx, cfg, member)

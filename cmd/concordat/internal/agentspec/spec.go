@@ -13,6 +13,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
@@ -29,6 +30,8 @@ const DefaultMaxBranches = 16
 type Spec struct {
 	Name string
 	Log  hclog.Logger
+	// Output is the buffer of Log, if it has one.
+	Output *daemon.Output
 
 	// At most one DSN is set.
 	Postgres, MySQL             string
@@ -69,7 +72,16 @@ func (s Spec) Open(ctx context.Context, clusterID string) (agent.Store, error) {
 		}
 		return mysql.Open(ctx, o)
 	}
-	return kv.Open(ctx, kv.Options{Name: s.Name, Dir: filepath.Join(s.KVDir, "kv"), Work: kv.Operations, NewIncarnation: s.NewIncarnation, Logger: log})
+	return kv.Open(ctx, kv.Options{Name: s.Name, Dir: filepath.Join(s.KVDir, "kv"), Work: kv.Operations, NewIncarnation: s.NewIncarnation, Logger: log, Fatal: s.Fatal})
+}
+
+// Fatal logs the failure of a store on the agent's own disk, and exits the process (P15).
+func (s Spec) Fatal(err error) {
+	s.Log.Error("the store has failed", "error", err)
+	if s.Output != nil {
+		s.Output.Flush()
+	}
+	os.Exit(1)
 }
 
 func (s Spec) kind() string {
