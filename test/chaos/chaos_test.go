@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -109,4 +110,45 @@ func loseSyncedData(t *testing.T, targets ...string) *testbed {
 	}
 	f.heal()
 	return c
+}
+
+// TestLeaderStays checks that a slow leader does not give way unless a majority is healthier (ADR 0084).
+func TestLeaderStays(t *testing.T) {
+	for name, inject := range map[string]func(c *testbed, leader string){
+		"saturated CPU": func(c *testbed, _ string) {
+			for i := range 8 * runtime.NumCPU() {
+				c.startExtra(fmt.Sprint("spin-", i), []string{"sh", "-c", "while :; do :; done"})
+			}
+		},
+		"all disks slow": func(c *testbed, _ string) {
+			for _, node := range nodes {
+				c.T.Cleanup(delaySyncs(slowSync)(c, node, nil))
+			}
+		},
+		"slow leader and a follower down": func(c *testbed, leader string) {
+			follower := nodesExcept(leader)[0]
+			c.expectExit(follower)
+			c.Kill(c.process(follower))
+			c.T.Cleanup(delaySyncs(slowSync)(c, leader, nil))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := startTestbed(t, *binary, t.TempDir(), seed.Value, t.Errorf)
+			must(t, c.awaitCommits(freshCommits, cluster.Patience))
+			leader := c.MustLead()
+			term := func() uint64 {
+				status, err := c.Client.Status(cluster.Within(t, cluster.Patience), leader.RPC)
+				must(t, err)
+				return status.GetTerm()
+			}
+
+			before := term()
+			inject(c, leader.ID)
+			rate := c.commitRate(*stayFor)
+			t.Logf("%.1f commits a second", rate)
+			if after := term(); after != before || rate == 0 {
+				t.Errorf("term %d after term %d, with %.1f commits a second", after, before, rate)
+			}
+		})
+	}
 }

@@ -35,6 +35,7 @@ type role string
 
 const (
 	leader      role = "leader"
+	soleLeader  role = "leader, without a concurrent fault"
 	follower    role = "follower"
 	node        role = "node"
 	participant role = "participant"
@@ -78,6 +79,11 @@ var kinds = []kind{
 	{"reset-participant", participant, 50, 400, false, reset},
 	{"slow-node", leader, 1000, 2500, true, slow},
 	{"slow-participant", participant, 1000, 2500, false, slow},
+	// The leader still sends heartbeats, but cannot serve. Commits must resume while the fault lasts.
+	{"impair-inbound", soleLeader, 50, 100, false, impair(dropInbound)},
+	{"impair-log", soleLeader, 50, 100, false, impair(stallLog)},
+	{"impair-slow-disk", soleLeader, 50, 100, true, impair(delaySyncs(slowSync))},
+	{"impair-hung-disk", soleLeader, 50, 100, false, impair(delaySyncs(time.Hour))},
 	// No space is left on the disk.
 	{"full-node", node, 500, 2000, false, fill},
 	{"full-participant", participant, 500, 2000, true, fill},
@@ -102,7 +108,7 @@ func (c *testbed) choose(on role, r *rand.Rand) []string {
 		return oneOf(participants)
 	case node:
 		return oneOf(nodes)
-	case leader:
+	case leader, soleLeader:
 		return []string{c.awaitLeader()}
 	case follower:
 		return oneOf(nodesExcept(c.awaitLeader()))

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
@@ -20,6 +21,7 @@ import (
 var (
 	duration = flag.Duration("duration", 0, "how long to inject faults of all kinds (0: each cheap kind once)")
 	only     = flag.String("kinds", "", "comma-separated kinds of fault to inject (empty: all)")
+	stayFor  = flag.Duration("stay", 10*time.Second, "how long each fault of TestLeaderStays lasts")
 	binary   = flag.String("binary", "", "path of the concordat binary (empty: build it)")
 )
 

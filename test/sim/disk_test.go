@@ -22,6 +22,7 @@ type disk struct {
 	random         *rand.Rand
 	latency        time.Duration // maximum latency of a write
 	slow           time.Duration // additional latency during a slow-disk fault
+	stall          time.Duration // added to every write
 	fail           error         // if set, the next write returns this error
 	pausedUntil    time.Time
 	slowed, failed bool // these faults had an effect
@@ -47,7 +48,7 @@ func (d *disk) around(_, operation string, call func() error) error {
 // write runs call subject to the current faults.
 func (d *disk) write(call func() error) error {
 	d.mu.Lock()
-	pause, wait, err := time.Until(d.pausedUntil), upTo(d.random, d.latency+d.slow+1), d.fail
+	pause, wait, err := time.Until(d.pausedUntil), upTo(d.random, d.latency+d.slow+1)+d.stall, d.fail
 	applied := d.random.IntN(2) == 0 // although the write fails
 	d.fail, d.slowed, d.failed = nil, d.slowed || d.slow > 0, d.failed || err != nil
 	d.mu.Unlock()

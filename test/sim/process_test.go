@@ -29,10 +29,11 @@ type process struct {
 	host string
 	db   *database // nil unless it is an agent; its faults do not affect the database
 
-	disk          atomic.Pointer[disk]
-	node          atomic.Pointer[node.Node] // nil unless it is a running node
-	store         atomic.Pointer[store]     // nil unless it is a running participant
-	exitRequested atomic.Bool               // set by fatal
+	disk            atomic.Pointer[disk]
+	node            atomic.Pointer[node.Node] // nil unless it is a running node
+	store           atomic.Pointer[store]     // nil unless it is a running participant
+	exitRequested   atomic.Bool               // set by fatal
+	logBlockedUntil atomic.Pointer[time.Time] // see blockingLogger
 
 	// skew is the offset of the wall clock in nanoseconds; clockReads counts the calls of wall.
 	skew, clockReads atomic.Int64
@@ -101,7 +102,7 @@ func (p *process) start() error {
 func (p *process) clusterConfig(d *disk) cluster.Config {
 	sim := p.sim
 	cfg := cluster.DefaultConfig()
-	cfg.Logger = sim.logger(p.host)
+	cfg.Logger = blockingLogger{sim.logger(p.host), p}
 	cfg.NodeID, cfg.DataDir = p.host, p.dir()
 	for _, host := range sim.nodeHosts {
 		cfg.Peers = append(cfg.Peers, cluster.Peer{ID: host, Address: sim.processes[host].raftAddress()})

@@ -98,6 +98,16 @@ func (n *Network) Drop(child string, d Direction, other string) error {
 	return err
 }
 
+// DropInbound drops the packets for the child's given TCP ports. The connections that the child opens still work.
+func (n *Network) DropInbound(child string, ports ...string) error {
+	script := ""
+	for _, port := range ports {
+		script += "iptables -w -A INPUT -p tcp --dport " + port + " -j DROP\n"
+	}
+	_, err := n.runIn(child, script)
+	return err
+}
+
 // Reset responds to each of the child's inbound TCP packets with a reset.
 func (n *Network) Reset(child string) error {
 	_, err := n.runIn(child, "iptables -w -A INPUT ! -i lo -p tcp -j REJECT --reject-with tcp-reset")

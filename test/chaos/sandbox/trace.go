@@ -23,6 +23,8 @@ type Trace struct{ strace *localcluster.Process }
 const (
 	FailNthSync = "error=EIO:when=%d"
 	KillNthSync = "signal=SIGKILL:when=%d"
+	// DelaySyncs takes microseconds.
+	DelaySyncs = "delay_enter=%d"
 	// SkipSyncs makes every sync succeed without doing anything.
 	SkipSyncs = "retval=0"
 )

@@ -15,6 +15,7 @@ type conn struct {
 	net      *Network
 	from, to string
 	peer     *conn
+	accepted bool          // the peer has dialed
 	wake     chan struct{} // capacity 1
 	timer    *time.Timer   // of Read
 

@@ -25,16 +25,17 @@ type link struct{ from, to string }
 type Network struct {
 	dropped, misrouted atomic.Int64 // the observed effects of faults
 
-	mu        sync.Mutex // guards the fields below and the connections
-	random    *rand.Rand
-	latency   time.Duration // a delay is between latency and 2*latency
-	slow      map[link]time.Duration
-	cuts      map[link]bool
-	refused   map[link]bool // by the direction of the dial
-	frozen    map[string]bool
-	alias     map[string]string // redirects connections from one host to another
-	listeners map[string]*listener
-	conns     map[*conn]struct{}
+	mu         sync.Mutex // guards the fields below and the connections
+	random     *rand.Rand
+	latency    time.Duration // a delay is between latency and 2*latency
+	slow       map[link]time.Duration
+	cuts       map[link]bool
+	refused    map[link]bool // by the direction of the dial
+	firewalled map[string]bool
+	frozen     map[string]bool
+	alias      map[string]string // redirects connections from one host to another
+	listeners  map[string]*listener
+	conns      map[*conn]struct{}
 }
 
 // New returns a network whose one-way delays are between latency, which must be positive, and twice that. Nothing else
@@ -42,7 +43,8 @@ type Network struct {
 func New(random *rand.Rand, latency time.Duration) *Network {
 	return &Network{
 		random: random, latency: latency, slow: map[link]time.Duration{}, cuts: map[link]bool{}, refused: map[link]bool{},
-		frozen: map[string]bool{}, alias: map[string]string{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{},
+		firewalled: map[string]bool{},
+		frozen:     map[string]bool{}, alias: map[string]string{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{},
 	}
 }
 
@@ -70,6 +72,24 @@ func (n *Network) Cut(from, to string) { n.withLock(func() { n.cuts[link{from, t
 func (n *Network) Refuse(from, to string) {
 	n.withLock(func() { n.refused[link{from, to}] = true })
 	n.reset(func(c *conn) bool { return c.from == from && c.to == to })
+}
+
+// Firewall drops the traffic of all connections that others open, or have opened, to host. Those that host opens work.
+func (n *Network) Firewall(host string) (undo func()) {
+	inbound := func(c *conn) bool { return c.accepted && c.from == host }
+	n.withLock(func() {
+		n.firewalled[host] = true
+		for c := range n.conns {
+			if inbound(c) {
+				c.lost, c.peer.lost = true, true
+			}
+		}
+	})
+
+	return func() {
+		n.withLock(func() { delete(n.firewalled, host) })
+		n.reset(func(c *conn) bool { return c.lost && (inbound(c) || inbound(c.peer)) })
+	}
 }
 
 // Redirect resets the connections of host and sends new ones to other, as if other had taken over its address.
@@ -181,7 +201,7 @@ func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, err
 			n.misrouted.Add(1)
 			to, address = other, net.JoinHostPort(other, port)
 		}
-		connected, wait := n.connected(from, to), n.delay(from, to)+n.delay(to, from)
+		connected, wait := n.connected(from, to) && !n.firewalled[to], n.delay(from, to)+n.delay(to, from)
 		if !connected {
 			wait = 50 * time.Millisecond // retry interval
 			if tries == 0 {
@@ -209,7 +229,7 @@ func (n *Network) connect(from, to, address string) (net.Conn, error) {
 		return nil, fmt.Errorf("dial %s: %w", address, syscall.ECONNREFUSED)
 	}
 	near := &conn{net: n, from: from, to: to, wake: make(chan struct{}, 1), timer: time.NewTimer(0)}
-	far := &conn{net: n, from: to, to: from, wake: make(chan struct{}, 1), timer: time.NewTimer(0), peer: near}
+	far := &conn{net: n, from: to, to: from, wake: make(chan struct{}, 1), timer: time.NewTimer(0), peer: near, accepted: true}
 	near.peer = far
 	n.conns[near], n.conns[far] = struct{}{}, struct{}{}
 	l.queue <- far
