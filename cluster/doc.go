@@ -26,7 +26,7 @@
 //     Raft member ids as addresses.
 //   - A node refuses to vote for a member whose promotion it has not received, which can prevent any election.
 //     The transport disables that check.
-//   - A leader keeps sending heartbeats while its main loop or its disk is stuck (raft#503). It gives way (ADR 0084).
+//   - A leader keeps sending heartbeats while its main loop or its disk is stuck (raft#503). It gives way (ADR 0086).
 //   - A restarted follower receives nothing for up to ten seconds. The transport retries with a short backoff.
 //
 // One defect remains. When a member's address changes, Raft overwrites its record while updateLastAppended reads

@@ -9,7 +9,7 @@ import (
 )
 
 // Raft keeps a leader for as long as it sends heartbeats, even if it cannot serve. Such a leader gives way, provided that
-// the voters that are demonstrably healthier form a majority without it (ADR 0084). This affects only liveness.
+// the voters that are demonstrably healthier form a majority without it (ADR 0086). This affects only liveness.
 //
 // Any part of the leader may be stuck. So until the leader has given way, this code does not log, and waits for Raft's main
 // loop, the disk and the state machine only with a timeout.

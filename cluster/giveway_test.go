@@ -106,7 +106,7 @@ func (c *impairable) commitsDuring(d time.Duration) int64 {
 func (c *impairable) impairments() string {
 	var all []string
 	for _, node := range c.others(nil) {
-		all = append(all, node.replica.Impairments(0)...)
+		all = append(all, node.replica.Impairments()...)
 	}
 	return strings.Join(all, "; ")
 }

@@ -13,9 +13,9 @@ import (
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
 )
 
-// This file collects the symptoms of an impaired node, and giveway.go acts on those of the leader (ADR 0084).
+// This file collects the symptoms of an impaired node, and giveway.go acts on those of the leader (ADR 0086).
 
-// thresholds are the times of ADR 0084. All are multiples of the configured heartbeat timeout.
+// thresholds are the times of ADR 0086. All are multiples of the configured heartbeat timeout.
 type thresholds struct {
 	slow      time.Duration // an operation that takes no longer is never a symptom
 	sustained time.Duration // how long a symptom must last
@@ -28,23 +28,25 @@ type thresholds struct {
 	standAside             time.Duration // how long a node that has given way does not campaign
 	minBackoff, maxBackoff time.Duration // until it may give way again
 
-	reportDiskAfter time.Duration // how long writes must be slow until Impairments reports them
-	reportHandover  time.Duration // how long Impairments reports that this node has given way
+	reportDiskAfter   time.Duration // how long writes must be slow until Impairments reports them
+	reportOutageAfter time.Duration // the same for a peer that does not answer, which may only be restarting
+	reportHandover    time.Duration // how long Impairments reports that this node has given way
 }
 
 func newThresholds(heartbeat time.Duration) thresholds {
 	return thresholds{
-		slow:             heartbeat / 4,
-		sustained:        2 * heartbeat,
-		memory:           10 * heartbeat,
-		checkEvery:       heartbeat,
-		followerAPIEvery: 5 * heartbeat,
-		maxComparePause:  8 * heartbeat,
-		standAside:       4 * heartbeat,
-		minBackoff:       10 * heartbeat,
-		maxBackoff:       320 * heartbeat,
-		reportDiskAfter:  5 * heartbeat,
-		reportHandover:   60 * heartbeat,
+		slow:              heartbeat / 4,
+		sustained:         2 * heartbeat,
+		memory:            10 * heartbeat,
+		checkEvery:        heartbeat,
+		followerAPIEvery:  5 * heartbeat,
+		maxComparePause:   8 * heartbeat,
+		standAside:        4 * heartbeat,
+		minBackoff:        10 * heartbeat,
+		maxBackoff:        320 * heartbeat,
+		reportDiskAfter:   5 * heartbeat,
+		reportOutageAfter: 30 * heartbeat,
+		reportHandover:    60 * heartbeat,
 	}
 }
 
@@ -244,9 +246,8 @@ func (r *Replica) checkFollower(id string, f *followerHealth, withAPI bool) {
 	}
 }
 
-// Impairments describes what impairs this node and, while it leads, the other voters. Each text names its node. A voter
-// that does not answer is reported only after silentFor, because it may be restarting.
-func (r *Replica) Impairments(silentFor time.Duration) (list []string) {
+// Impairments describes what impairs this node and, while it leads, the other voters. Each text names its node.
+func (r *Replica) Impairments() (list []string) {
 	h, self := r.health, r.cfg.NodeID
 	add := func(format string, args ...any) { list = append(list, fmt.Sprintf(format, args...)) }
 
@@ -264,13 +265,13 @@ func (r *Replica) Impairments(silentFor time.Duration) (list []string) {
 		add("%s has given way as leader, because %s", self, h.handover.reason)
 	}
 	for _, m := range voters {
-		switch f, limit := h.followers[m.memberID()], max(silentFor, h.sustained); {
+		switch f := h.followers[m.memberID()]; {
 		case f == nil:
-		case f.checks.lasted >= limit:
+		case f.checks.lasted >= h.reportOutageAfter:
 			add("%s does not answer the leader %s: it is down, stuck or unreachable", m.ID, self)
-		case f.api.lasted >= limit:
+		case f.api.lasted >= h.reportOutageAfter:
 			add("the leader %s cannot reach the API of %s", self, m.ID)
-		case f.leaderUnreachable >= limit:
+		case f.leaderUnreachable >= h.reportOutageAfter:
 			add("%s cannot reach the API of the leader %s", m.ID, self)
 		}
 	}

@@ -77,7 +77,7 @@ func (n *Node) monitor(ctx context.Context) {
 			add(alertAgent, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
 				"'concordat doctor' and the node's log have the cause; a database stays usable while another node serves it")
 		}
-		if impairments := n.replica.Impairments(n.cfg.AlertAfter); len(impairments) > 0 {
+		if impairments := n.replica.Impairments(); len(impairments) > 0 {
 			add(alertImpaired, len(impairments), strings.Join(impairments, "; "),
 				"check the process, the disk and the firewall of the node that is named, and stop no other node until it is healthy")
 		}

@@ -112,7 +112,7 @@ func loseSyncedData(t *testing.T, targets ...string) *testbed {
 	return c
 }
 
-// TestLeaderStays checks that a slow leader does not give way unless a majority is healthier (ADR 0084).
+// TestLeaderStays checks that a slow leader does not give way unless a majority is healthier (ADR 0086).
 func TestLeaderStays(t *testing.T) {
 	for name, inject := range map[string]func(c *testbed, leader string){
 		"saturated CPU": func(c *testbed, _ string) {

@@ -20,7 +20,7 @@ const (
 	slowSync = 400 * time.Millisecond
 	// resumeWithin bounds the time from the impairment of a leader until commits have resumed.
 	resumeWithin = 5 * time.Second
-	// settleTime is how long a node that was slow is not trusted to take over (ADR 0084).
+	// settleTime is how long a node that was slow is not trusted to take over (ADR 0086).
 	settleTime = 10 * time.Second
 )
 

@@ -136,6 +136,24 @@ func leaderKilled(s *system) {
 	s.wantLossUnlessSynchronous()
 }
 
+// The database fails over together with the leader. The new leader must find that out although it defers its first survey.
+func withTheLeader(s *system) {
+	s.fallBehind()
+	leader := s.MustLead()
+	s.crash()
+	s.promote()
+	s.Kill(leader.Process)
+	s.follow()
+
+	// A request about the participants would end the deferral, so only the log may be watched.
+	next := s.MustLead()
+	eventually.True(s.t, "the new leader has found the new server", func() bool {
+		return strings.Contains(next.Tail(1<<20), "has restarted or failed over")
+	})
+	s.Restart(leader.Process) // or doctor would fail for that reason
+	s.wantLossUnlessSynchronous()
+}
+
 // Branches that are decided and still prepared on the primary commit on the replica.
 func undelivered(s *system) {
 	s.settle()

@@ -40,6 +40,7 @@ var cases = []testCase{
 	{name: "snapshot", run: snapshot, setups: every},
 	{name: "leader-killed", run: leaderKilled, setups: every},
 
+	{name: "with-the-leader", run: withTheLeader, setups: asynchronous, needsThreeAgents: true},
 	{name: "undelivered", run: undelivered, setups: asynchronous},
 	{name: "undelivered-and-lost", run: undeliveredAndLost, setups: asynchronous},
 	{name: "all-restarted", run: allRestarted, setups: asynchronous},

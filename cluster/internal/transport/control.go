@@ -9,7 +9,7 @@ import (
 )
 
 // A leader sends two control messages that are not part of Raft: the health check, and the notice that it gives way
-// (ADR 0084). They use the connections that the leader has already opened, because an impaired leader may be unable to
+// (ADR 0086). They use the connections that the leader has already opened, because an impaired leader may be unable to
 // accept or open others.
 //
 // raft.NetworkTransport has a fixed set of RPCs. So a control message is the only entry of an AppendEntries request of

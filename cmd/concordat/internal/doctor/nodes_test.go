@@ -1,0 +1,24 @@
+package doctor
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+func TestImpairedNodeIsBroken(t *testing.T) {
+	const reason = "the disk of n1 is slow: a log write has taken 800ms"
+	leader := &pb.StatusResponse{Node: "n1", Ready: true, Alerts: []string{"impaired node/n1 since 2026-01-02T15:04:05Z: " + reason}}
+	status, err := clusterstatus.New([]client.NodeStatus{{Status: leader}})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	findings := examineNodes(status)
+	if !slices.ContainsFunc(findings, func(f Finding) bool { return f.Level == Broken && f.Message == reason }) {
+		t.Errorf("no finding gives the reason: %v", findings)
+	}
+}

@@ -1,0 +1,91 @@
+package inprocess
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/participant/agent"
+	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
+)
+
+// hostedDatabase is an agent.Spec for a database whose agents run in the nodes.
+type hostedDatabase struct {
+	*appdb.Server
+	logins, binds atomic.Int64
+}
+
+func (db *hostedDatabase) Summary() string { return "" }
+
+func (db *hostedDatabase) Open(context.Context, string) (agent.Store, error) {
+	return countingConn{appdb.Connect(db.Server), db}, nil
+}
+
+type countingConn struct {
+	*appdb.Conn
+	db *hostedDatabase
+}
+
+func (countingConn) Close() error { return nil }
+
+func (c countingConn) Bind(ctx context.Context, b resource.Binding) error {
+	c.db.binds.Add(1)
+	return c.Conn.Bind(ctx, b)
+}
+
+func (c countingConn) ListInstances(ctx context.Context, req *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
+	if req.GetReconnect() {
+		c.db.logins.Add(1)
+	}
+	return c.Conn.ListInstances(ctx, req)
+}
+
+func TestNewLeaderDefersIdleDatabases(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		bank := &hostedDatabase{Server: appdb.NewServer("bank")}
+		env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
+			c.Agents = &agent.Host{}
+			c.Agents.Set(map[string]agent.Spec{"bank": bank})
+		}})
+		env.waitUntil("bank is admitted", bank.Admitted)
+		elapse(5 * time.Second)
+		changeLeader := func() {
+			_, err := env.client.TransferLeadership(env.ctx(), "")
+			env.must(err)
+			env.leader()
+		}
+
+		env.step("the database gets no login and no write at first, and then the whole survey", func() {
+			bank.logins.Store(0)
+			bank.binds.Store(0)
+			changeLeader()
+			if elapse(200 * time.Millisecond); bank.logins.Load()+bank.binds.Load() > 0 {
+				t.Errorf("%d logins and %d writes", bank.logins.Load(), bank.binds.Load())
+			}
+			if elapse(time.Second); bank.logins.Load() != 3 {
+				t.Errorf("the survey has asked %d agents, want 3", bank.logins.Load())
+			}
+		})
+		env.step("an operator does not see the deferred endpoints as unreachable", func() {
+			changeLeader()
+			for _, e := range env.info("bank").GetEndpointStates() {
+				if e.GetProblem() != "" {
+					t.Errorf("%s %s", e.GetAddress(), e.GetProblem())
+				}
+			}
+		})
+		env.step("a database that restarts together with the leader is checked and admitted", func() {
+			epoch := bank.Row().Epoch
+			bank.Restart()
+			env.crashLeader()
+			if elapse(2 * time.Second); !bank.Admitted() || bank.Row().Epoch <= epoch {
+				t.Errorf("the row is %v, after epoch %d", bank.Row(), epoch)
+			}
+		})
+	})
+}
