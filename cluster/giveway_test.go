@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 // slowWrite is a write of the log with two syncs of 400 ms.
@@ -164,7 +164,7 @@ func TestLeaderStaysUnlessAMajorityIsHealthier(t *testing.T) {
 		{"all disks are slow", 3, func(c *impairable, _ *testNode, _ []*testNode) { c.delayWrites(slowWrite, c.nodes...) }},
 		{"all disks are erratic", 3, func(c *impairable, _ *testNode, _ []*testNode) {
 			for _, node := range c.nodes {
-				c.delays.Store(node.id, func() time.Duration { return rand.N(slowWrite) })
+				c.delays.Store(node.id, func() time.Duration { return time.Duration(seed.Rand.Int64N(int64(slowWrite))) })
 			}
 		}},
 		{"a follower is down", 3, func(c *impairable, leader *testNode, followers []*testNode) {

@@ -72,6 +72,7 @@ func newChecker(h *harness, log string, traces map[string][]systemCall) *checker
 		c.grpc[port(p.Endpoint)] = true
 	}
 	calls := append([]*failpoint.Call{failpoint.Hello, failpoint.Verdict}, failpoint.Calls...)
+	calls = append(calls, failpoint.CallOf("/grpc.health.v1.Health/Check", false)) // the nodes check each other's APIs
 	for _, e := range failpoint.Exempt {
 		calls = append(calls, failpoint.CallOf(e.Method, false), failpoint.CallOf(e.Method, true))
 	}

@@ -15,13 +15,14 @@ import (
 // raftCalls maps the type byte of a Raft request to its Call.
 var raftCalls = []*Call{Append, Vote, Install, Succeed, PreVote}
 
-// raftCall identifies a request by its first bytes. Msgpack encodes absent entries as nil (0xc0).
+// raftCall identifies a request by its first bytes. Msgpack encodes absent entries as nil (0xc0). A control message,
+// which has the term 0, writes no entry either, and counts as a heartbeat.
 func raftCall(p []byte) *Call {
 	if int(p[0]) >= len(raftCalls) {
 		panic(fmt.Sprintf("Raft's request %d has no points", p[0]))
 	}
 	c := raftCalls[p[0]]
-	if c == Append && bytes.Contains(p, []byte("Entries\xc0")) {
+	if c == Append && (bytes.Contains(p, []byte("Entries\xc0")) || bytes.Contains(p, []byte("\xa4Term\x00"))) {
 		return Heartbeat
 	}
 	return c
@@ -142,7 +143,7 @@ func Received(rpc raft.RPC) { Hit(requestOf(rpc.Command).At(ReceiveAfter)) }
 func requestOf(command any) *Call {
 	switch r := command.(type) {
 	case *raft.AppendEntriesRequest:
-		if len(r.Entries) > 0 {
+		if len(r.Entries) > 0 && r.Term > 0 {
 			return Append
 		}
 		return Heartbeat
