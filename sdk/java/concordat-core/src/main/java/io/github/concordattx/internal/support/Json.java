@@ -16,8 +16,7 @@ import tools.jackson.core.ObjectWriteContext;
 import tools.jackson.core.json.JsonFactory;
 
 /**
- * A JSON value. It needs only Jackson's streaming parser: Jackson's data binding would impose a version of its
- * annotations on the application, and the one of Spring Boot 3 is too old.
+ * A JSON value. It uses only Jackson's streaming parser, which the build shades into this library's jar.
  *
  * @param value a map, list, string, number, boolean or null
  */
