@@ -1,6 +1,7 @@
 """No exception hides a commit. The suite for libraries cancels at random moments, against real databases."""
 
 import asyncio
+import contextvars
 import inspect
 import itertools
 import sys
@@ -11,6 +12,8 @@ import pytest
 import concordat
 from concordat._internal.cluster.client import Cluster
 from concordat._internal.cluster.nodes import Json
+from concordat._internal.context import Bound
+from concordat._internal.runtime import drive
 
 client = concordat.Client(["http://node"])
 
@@ -74,6 +77,33 @@ def test_a_signal_in_any_call_after_the_submit(committed: list[str], kind: type[
         assert isinstance(unknown, concordat.UnknownOutcomeError)
         assert [unknown.id] == committed
     assert moment > 0
+
+
+@pytest.mark.parametrize("moment", [("__enter__", "return"), ("__exit__", "call")])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_signal_leaves_no_transaction_behind(committed: list[str], moment: tuple[str, str], is_async: bool) -> None:
+    def interrupt(frame: FrameType, event: str, argument: object) -> None:
+        if (frame.f_code.co_name, event) == moment and isinstance(frame.f_locals.get("self"), Bound):
+            raise TimeLimitError  # this also removes the profiler
+
+    async def function() -> None:
+        work()
+
+    async def run() -> object:
+        return await client.arun(function) if is_async else client.run(work)
+
+    async def worker() -> None:
+        sys.setprofile(interrupt)
+        with pytest.raises(TimeLimitError):
+            await run()
+        assert not concordat.in_transaction()
+        await run()
+
+    if is_async:
+        asyncio.run(worker())
+    else:
+        contextvars.copy_context().run(drive, worker())
+    assert len(committed) == 1
 
 
 def test_a_cancellation_at_any_turn_of_the_loop(committed: list[str], caplog: pytest.LogCaptureFixture) -> None:

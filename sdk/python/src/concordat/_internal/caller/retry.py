@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
-from ..context import Bound
+from ..context import Bound, context
 from ..log import logger
 from ..request.context import current
 from ..request.warnings import MANY_SUBTRANSACTIONS, Warnings
@@ -80,6 +80,7 @@ class Transaction:
         self._keys = keys
         self._deadlocks = deadlocks
         self._chosen_id = attempts.options.id
+        self._outer_context = context.get()  # a signal handler that raises can keep Bound from restoring it
 
         self._repeated_calls = 0
         self._last_error: Error | None = None
@@ -93,6 +94,7 @@ class Transaction:
         try:
             return drive(step)
         except BaseException as error:
+            context.set(self._outer_context)
             self._disclose_commit(error)
             raise
 
@@ -213,6 +215,8 @@ class Transaction:
                 value = await self._attempts.runtime.call(function, run.state.remaining())
         except BaseException as error:
             raised = error
+            if context.get() is run:
+                context.set(self._outer_context)
 
         if run.state.has_many_subtransactions:
             _warnings.log_once(MANY_SUBTRANSACTIONS, self._attempts.options.name, self._attempts.options.name, id)
