@@ -10,10 +10,10 @@ import (
 type cancellation struct {
 	answer Result
 	rows   []*Row
-	inTime bool // it came before the answer
+	inTime bool // it came before the transaction returned
 }
 
-// cancelAtRandom cancels 300 transactions of a caller, each at a random moment, and compares its answers with the databases.
+// cancelAtRandom cancels at least 300 transactions of a caller, each at a random moment, and compares its answers with the databases.
 func cancelAtRandom(c *C, caller *App) {
 	cancelHundred(c, caller, "two databases", func(cancel Step) (Step, []*Row) {
 		x, y := c.Rows()
@@ -29,41 +29,54 @@ func cancelAtRandom(c *C, caller *App) {
 	})
 }
 
-// cancelHundred does that for one kind of transaction, until 100 cancellations have come in time.
+// cancelHundred does that for one kind of transaction, until 100 cancellations have come in time. It goes on until one
+// has caused a rollback and one has hit a commit, because otherwise it would have tested nothing.
 func cancelHundred(c *C, caller *App, kind string, build func(cancel Step) (Step, []*Row)) {
 	// Drivers and pools start at their first use, and need not survive a signal there.
 	warmUp, rows := build(Op("active"))
 	cancellation{answer: c.PostTo(caller, "/run", nil, warmUp).OK(), rows: rows}.check(c)
 
+	const maxTransactions = 2000
 	var all []cancellation
 	window := 50 * time.Millisecond // adapts until it is a little longer than a transaction
-	for inTime := 0; inTime < 100; {
+	inTime, commits, rollbacks := 0, 0, 0
+	for inTime < 100 || commits == 0 || rollbacks == 0 {
+		if len(all) == maxTransactions {
+			c.Fatalf("%s: of %d cancellations, %d came in time, %d hit a commit and %d caused a rollback", kind, len(all), inTime, commits, rollbacks)
+		}
+
 		// Late moments are likelier, because the commit is only a short part of a transaction.
 		random := seed.Rand.Float64()
 		delay := time.Duration((1 - random*random) * float64(window)).Round(time.Millisecond)
 		transaction, rows := build(Op("background", Sleep(delay), Op("active"), Op("cancel")))
-		answer := c.PostTo(caller, "/run", nil, transaction.With("timeout", *Short))
+		answer := c.PostTo(caller, "/run", nil, transaction.With("timeout", *Short), Try())
 
-		one := cancellation{answer, rows, len(answer.Results) > 0}
+		// The step active yields just before the cancellation, and the empty Try yields "ok" just after the transaction.
+		one := cancellation{answer, rows, len(answer.Results) > 0 && answer.Results[0] != "ok"}
 		all = append(all, one)
-		if one.inTime {
-			inTime++
-			window += window / 30
-		} else {
+		if !one.inTime {
 			window -= window / 15
+			continue
+		}
+
+		inTime++
+		window += window / 30
+		switch answer.Error.Kind {
+		case "", "unknown-outcome":
+			commits++
+		default:
+			rollbacks++
 		}
 	}
 
 	// This waits for locks, so it comes after all transactions.
-	outcomes, commits := map[string]int{}, 0
+	outcomes := map[string]int{}
 	for _, one := range all {
 		if outcome := one.check(c); one.inTime {
 			outcomes[outcome]++
 		}
-		commits += int(one.rows[0].balance - 100)
 	}
 	c.Logf("%s: %v", kind, outcomes)
-	c.Check(commits > 0 && commits < len(all), "%s: all cancellations were on one side of the commit", kind)
 }
 
 // check compares the answer with the rows, and describes the outcome.
