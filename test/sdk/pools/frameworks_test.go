@@ -149,7 +149,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	bare := echo.New()
 	bare.Use(echo.WrapMiddleware(newService(t).Middleware))
 	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
-	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "concordatecho")
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "concordatecho.ReportErrors(e) with Echo 4")
 }
 
 func mentions(t *testing.T, err error, want string) {

@@ -257,7 +257,7 @@ func TestPools(t *testing.T) {
 	}
 	for name, test := range map[string]func(*testing.T, *sdk.Database, runner){
 		"pgxpool": testPgx, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
-		"request id in the context": testRequestIDInContext,
+		"request id in the context": testRequestIDInContext, "Fiber": testFiber,
 	} {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
 	}

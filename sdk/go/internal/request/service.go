@@ -118,11 +118,11 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 	switch {
 	case run.End == "" && !route.takesPart(): // the end of a hold belongs to the routes that have accepted its calls
-		return ctx, nil, refusal(route.whyNot(method, path))
+		return ctx, nil, Refusal(route.whyNot(method, path))
 	case err != nil:
-		return ctx, nil, refusal(err)
+		return ctx, nil, Refusal(err)
 	case run.End != "" && method != http.MethodOptions:
-		return ctx, nil, refusal(errors.New("only an OPTIONS request can end a hold"))
+		return ctx, nil, Refusal(errors.New("only an OPTIONS request can end a hold"))
 	case s.holder.IsElsewhere(run):
 		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), hold.ErrElsewhere}
 	case run.End == wire.Drop:
@@ -172,7 +172,7 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 	}
 	if err != nil {
 		_ = r.SetRollbackOnly("the request has reached a second middleware, which refuses the transaction", err)
-		return refusal(err)
+		return Refusal(err)
 	}
 
 	if err := route.apply(r); err != nil {
@@ -181,6 +181,7 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 	return nil
 }
 
-func refusal(why error) *Answer {
+// Refusal returns the answer to a request whose transaction the service will not join.
+func Refusal(why error) *Answer {
 	return &Answer{http.StatusForbidden, wire.Refusal(why.Error()), fmt.Errorf("concordat: the transaction is refused: %w", why)}
 }

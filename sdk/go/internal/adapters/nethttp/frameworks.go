@@ -3,6 +3,8 @@ package nethttp
 import (
 	"context"
 	"errors"
+	"net/http"
+	"reflect"
 	"regexp"
 	"runtime"
 	"strings"
@@ -30,7 +32,7 @@ type handlerOutcome struct {
 type handlerOutcomeKey struct{}
 
 var errHiddenFailures = errors.New("concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; " +
-	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e)")
+	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e) with Echo 4. Echo 5 is not supported")
 
 // A closure is named after the function into which it was inlined, so its file must be matched too.
 var frameworkCode = regexp.MustCompile(`github\.com/(gin-gonic/gin|labstack/echo)[./@]`)
@@ -53,4 +55,21 @@ func (o *handlerOutcome) lacksAdapter() bool {
 			return true
 		}
 	}
+}
+
+var errFiber = errors.New("this service uses Fiber, which runs its handlers after the middleware has returned, so their writes would commit alone; serve this route with net/http")
+
+// isFiberAdaptor reports whether next is the placeholder that Fiber's adaptor.HTTPMiddleware passes to a middleware.
+func isFiberAdaptor(next http.Handler) bool {
+	handler, ok := next.(http.HandlerFunc)
+	if !ok {
+		return false
+	}
+
+	function := runtime.FuncForPC(reflect.ValueOf(handler).Pointer())
+	if !strings.Contains(function.Name(), ".HTTPMiddleware.") {
+		return false
+	}
+	file, _ := function.FileLine(function.Entry())
+	return strings.Contains(function.Name()+" "+file, "github.com/gofiber/")
 }

@@ -12,6 +12,8 @@ import (
 
 // Middleware joins the transactions of a service's callers. Package concordat documents it.
 func Middleware(s *request.Service, next http.Handler) http.Handler {
+	inFiber := isFiberAdaptor(next)
+
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		ctx, incoming, answer := s.Join(req.Context(), req.Method, req.URL.EscapedPath(), req.Header)
 		switch {
@@ -19,6 +21,9 @@ func Middleware(s *request.Service, next http.Handler) http.Handler {
 			writeAnswer(w, req, answer)
 		case incoming == nil:
 			serveWith(next, w, req, forHandler(ctx, req))
+		case inFiber:
+			incoming.Close()
+			writeAnswer(w, req, request.Refusal(errFiber))
 		default:
 			buffered := &bufferedResponse{ResponseWriter: w, incoming: incoming, ctx: ctx, client: req.Context(), before: w.Header().Clone()}
 			defer buffered.close()

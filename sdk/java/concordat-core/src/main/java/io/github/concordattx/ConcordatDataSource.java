@@ -29,7 +29,7 @@ public final class ConcordatDataSource implements DataSource {
      * Wraps the pool of a database that has one participant.
      *
      * @throws IllegalArgumentException if the pool's URL names a database that cannot take part, such as H2 or Oracle,
-     *     or if the pool is that of Atomikos
+     *     or if the pool belongs to JTA, as Atomikos's does, and Agroal in Quarkus or WildFly
      */
     public ConcordatDataSource(DataSource pool) {
         this(new Pool(checkSupported(Objects.requireNonNull(pool, "pool")), null, false), false);
@@ -47,7 +47,8 @@ public final class ConcordatDataSource implements DataSource {
         if (KnownPools.belongsToJta(pool)) {
             throw new IllegalArgumentException(pool.getClass().getName() + " belongs to JTA, whose transactions cannot"
                     + " take part in Concordat's. Replace it by an ordinary pool, such as HikariCP, as"
-                    + " docs/guides/from-jta.md shows");
+                    + " docs/guides/from-jta.md shows. Quarkus is not supported, because its Hibernate would bypass"
+                    + " that pool and commit alone");
         }
 
         KnownPools.unsupportedDriver(pool).ifPresent(driver -> {

@@ -214,6 +214,19 @@ class ConcordatAutoConfigurationTest {
                         .hasMessageContainingAll("the bean transactionManager belongs to JTA", "from-jta.md"));
     }
 
+    static class Suspending {
+        @ConcordatTransaction
+        public void pay(int amount, kotlin.coroutines.Continuation<Object> continuation) {}
+    }
+
+    @Test
+    void anAnnotatedSuspendFunctionStopsTheStart() {
+        runner.withBean(Suspending.class)
+                .run(context -> assertThat(context)
+                        .getFailure()
+                        .hasMessageContainingAll("a suspend function", "Suspending.pay"));
+    }
+
     static class Checkout {
         @ConcordatTransaction(timeout = "${timeout:10s}", deadline = "${deadline:30s}")
         public void pay() {}

@@ -89,7 +89,11 @@ public final class KnownPools {
 
     /** Returns whether the pool enlists its connections in JTA's transactions, even if no manager is configured. */
     public static boolean belongsToJta(DataSource pool) {
-        return implementation(pool).startsWith("com.atomikos.");
+        // Agroal's API has only one implementation of its own, TransactionIntegration.none().
+        Object integration = get(pool, "getConfiguration.connectionPoolConfiguration.transactionIntegration");
+        boolean isAgroalUnderJta =
+                integration != null && !integration.getClass().getName().startsWith("io.agroal.api.");
+        return isAgroalUnderJta || implementation(pool).startsWith("com.atomikos.");
     }
 
     /** Returns whether the pool may run the application's code at each checkout, which could set a tenant. */

@@ -5,6 +5,7 @@ import io.github.concordattx.TestMode;
 import io.github.concordattx.Transaction;
 import io.github.concordattx.spring.ConcordatTransaction;
 import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
@@ -60,7 +61,7 @@ public final class TransactionAdvice implements MethodInterceptor {
         return advisor;
     }
 
-    /** Fails if an annotation has an invalid option, which would otherwise fail each call. It creates no lazy bean. */
+    /** Fails if an annotation cannot work, which would otherwise fail each call. It creates no lazy bean. */
     public static void checkAnnotations(ConfigurableListableBeanFactory beans, Environment environment) {
         Concordat anyClient = new TestMode().client(); // Only its checks are used, and a test may mock the real one.
 
@@ -142,10 +143,24 @@ public final class TransactionAdvice implements MethodInterceptor {
         return definition;
     }
 
+    private static boolean isSuspendFunction(Method method) {
+        Class<?>[] parameters = method.getParameterTypes();
+        return parameters.length > 0
+                && parameters[parameters.length - 1].getName().equals("kotlin.coroutines.Continuation");
+    }
+
     private static Definition define(Concordat client, Method method, Class<?> type, Environment environment) {
         ConcordatTransaction options = find(method, type);
         String methodName = ClassUtils.getQualifiedMethodName(method, type);
         UnaryOperator<String> resolve = environment::resolveRequiredPlaceholders;
+
+        boolean canBeAdvised = !Modifier.isPrivate(method.getModifiers()) && !Modifier.isStatic(method.getModifiers());
+        if (canBeAdvised && isSuspendFunction(method)) {
+            throw new IllegalStateException(
+                    "a suspend function cannot be a @ConcordatTransaction, because a transaction"
+                            + " is bound to its thread. Make " + methodName
+                            + " an ordinary function, and do its work on that thread");
+        }
 
         try {
             Transaction transaction = client.transaction()
