@@ -52,6 +52,9 @@ func Independent(ctx context.Context) error {
 // Outside returns a context for work that takes no part in the run: its statements commit by themselves on another
 // connection, also on a strict pool, and its calls have no header. It is cancelled with ctx, so use
 // [context.WithoutCancel] too for work that outlives the request.
+//
+// The work cannot see the request's rows before the commit. Start a background job that needs them from [AfterCommit],
+// or from a job queue in the database. Only the queue survives a crash.
 func Outside(ctx context.Context) context.Context { return request.Outside(ctx) }
 
 // AfterCommit calls f once the run has committed, unless a database transaction that is open now, and not read-only, is

@@ -41,7 +41,7 @@ func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Par
 //
 // The pool is strict, unless it has the option [Lenient]: a statement that has lost its context fails with
 // [ErrNoTransaction], instead of committing outside the transaction. It accepts the context of a run, that of any request
-// behind [Service.Middleware], and an [Outside] one, as for migrations and background jobs, which can also keep using db.
+// behind [Service.Middleware], and that of an [AfterCommit] callback or of [Outside]. Migrations can also keep using db.
 // While a handler is in [Client.Transaction], it refuses the handler's own context. Ping, Prepare and SELECT VERSION()
 // always work.
 //

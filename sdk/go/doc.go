@@ -25,7 +25,7 @@
 //	db.SetMaxIdleConns(16) // set limits first: those of the wrapped pool do not reach the connections
 //	db = concordat.WrapDB(db)
 //	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Routes: map[string]concordat.Route{
-//		"POST /take/{item}": {Incoming: concordat.Accept},
+//		"POST /take/{item}": {Incoming: concordat.Require},
 //	}})
 //	http.ListenAndServe(":8080", service.Middleware(mux))
 //
@@ -39,14 +39,16 @@
 // sqlc's queries. A statement without that context would commit outside the transaction, so it fails with
 // [ErrNoTransaction], also in an ordinary request: the pool is strict.
 //
-// Work outside any request, such as a migration or a job, must say so: mark its context with [Outside], or give it the pool
-// that you have passed to WrapDB.
+// A background job cannot see the rows of its request before the commit. Start it from [AfterCommit], or from a job queue in
+// the database; only the queue survives a crash. For work that needs none of those rows, such as a migration, mark the
+// context with [Outside], or use the pool that you have passed to WrapDB.
 //
 // In an existing application, start with the option [Lenient]. A strict pool would break the requests and jobs that pass no
 // context, although they have no transaction. A lenient one runs them as before, and logs each such place once.
 //
 // If the handler answers with a status below 400, its work is prepared: stored, and ready for the caller's commit.
-// Otherwise it is rolled back. A request that is not part of a transaction commits by itself, as before.
+// Otherwise it is rolled back. A request without a transaction fails on a route with [Require], and otherwise
+// commits by itself, as before.
 //
 // # A caller
 //
@@ -187,7 +189,7 @@
 //
 // Those modules are in the subdirectories of this one; add them to go.mod in the same way.
 // With gin or Echo, add the module's ReportErrors, or no request can commit in a transaction.
-// With gin, pass c.Request.Context() to statements, not c.
+// With gin, pass c.Request.Context() to statements, not c. Echo 5 and Fiber are not supported.
 //
 // An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
 // That API for adapters is unstable: it may change in any release.

@@ -34,7 +34,7 @@ func Example_service() {
 	})
 
 	service, err := concordat.NewService(concordat.ServiceConfig{Routes: map[string]concordat.Route{
-		"POST /take/{item}": {Incoming: concordat.Accept},
+		"POST /take/{item}": {Incoming: concordat.Require},
 	}})
 	if err != nil {
 		log.Fatal(err)

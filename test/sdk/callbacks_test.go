@@ -34,6 +34,15 @@ func advanceOutcomeClock(c *C, run *Run) {
 }
 
 var callbackCases = []Case{
+	{Name: "L7/a background job that follows the advice finds the row of its request", Layer: ProtocolRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		c.Request(Op("lost", c.Row("strict").Exec(1))).Fails(Any, "For a background job", "only the queue survives a crash")
+
+		// Outside work runs too early to find the row, so its update is lost.
+		x := c.AbsentRow("a")
+		c.Request(x.Insert(100), Outside(x.Exec(1)), AfterCommit(x.Exec(10))).OK()
+		x.Becomes(110)
+	}},
 	{Name: "L7/rollback callbacks run once and in order after a failure, and not after a commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, j := c.Row("a"), &journal{c: c}
 		work := slices.Concat(j.both("first"), []Step{x.Add(1)}, j.both("second"))

@@ -11,7 +11,7 @@ import (
 
 func ExampleReportErrors() {
 	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Routes: map[string]concordat.Route{
-		"POST /take/{item}": {Incoming: concordat.Accept},
+		"POST /take/{item}": {Incoming: concordat.Require},
 	}})
 	if err != nil {
 		log.Fatal(err)

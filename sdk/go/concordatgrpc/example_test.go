@@ -13,7 +13,7 @@ import (
 // This service joins the transactions of its callers, and passes them on to the service that it calls.
 func Example() {
 	service, err := concordat.NewService(concordat.ServiceConfig{Routes: map[string]concordat.Route{
-		"/shop.Orders/Create": {Incoming: concordat.Accept},
+		"/shop.Orders/Create": {Incoming: concordat.Require},
 	}})
 	if err != nil {
 		log.Fatal(err)

@@ -74,8 +74,8 @@ func (t *Turns) refusal(tooLate bool) error {
 		return nil
 	}
 
-	err := fmt.Errorf("%w: the request of transaction %s has ended; finish its work before the response starts, or "+
-		"use concordat.Outside(context.WithoutCancel(ctx)) for background work that may commit alone", wire.ErrNoTransaction, t.id)
+	err := fmt.Errorf("%w: the request of transaction %s has ended; finish its work before the response starts. %s, together with context.WithoutCancel",
+		wire.ErrNoTransaction, t.id, wire.JobAdvice)
 	if cause != nil {
 		return fmt.Errorf("%w: %w", err, cause)
 	}

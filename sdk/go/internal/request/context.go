@@ -59,11 +59,11 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 		return nil, err
 	case inRequest: // the transaction's function has probably captured the wrong context
 		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; "+
-			"pass the context that the transaction's function receives, or mark the work with concordat.Outside if it may commit alone", wire.ErrNoTransaction)
+			"pass the context that the transaction's function receives. %s", wire.ErrNoTransaction, wire.JobAdvice)
 	}
 	return nil, fmt.Errorf("%w: the pool is strict, and this context is neither that of a request behind the middleware nor that of a transaction; "+
-		"pass that context (with gin: c.Request.Context()), or mark background work with concordat.Outside if it may commit alone. "+
-		"To find all such places in existing code, wrap the pool with the option concordat.Lenient(), which logs them and lets them commit alone", wire.ErrNoTransaction)
+		"pass that context (with gin: c.Request.Context()). %s. "+
+		"To find all such places in existing code, wrap the pool with the option concordat.Lenient(), which logs them and lets them commit alone", wire.ErrNoTransaction, wire.JobAdvice)
 }
 
 // RefuseRun checks a statement of a database transaction that was begun outside a run: it must not belong to one.

@@ -7,6 +7,8 @@ import (
 	"runtime/debug"
 	"strings"
 	"sync"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // The call stacks that have used a lenient pool without a context. Reading a stack's names is slow, so each is read only
@@ -26,7 +28,7 @@ func logUnmarkedContext() {
 	place := describePlace(s[:depth])
 	if _, logged := loggedPlaces.LoadOrStore(place, true); !logged {
 		log.Printf("concordat: a statement has reached a lenient pool without the context of its request or transaction, so it commits by itself. "+
-			"If it can run for a transaction, pass that context; if it may commit alone, mark it with concordat.Outside. This is logged once for each place:%s", place)
+			"If the request waits for it, pass that context. %s. This is logged once for each place:%s", wire.JobAdvice, place)
 	}
 }
 

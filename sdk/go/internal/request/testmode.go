@@ -20,10 +20,10 @@ func (s *Service) joinTest(ctx context.Context, run *Request, method, path strin
 	case route.Incoming == Ignore:
 		return Ordinary(ctx), nil, nil
 	case !route.takesPart():
-		return ctx, nil, refusal(route.whyNot(method, path))
+		return ctx, nil, Refusal(route.whyNot(method, path))
 	case run.IsSerializable():
 		if err := route.checkSerializable(method, path); err != nil {
-			return ctx, nil, refusal(err)
+			return ctx, nil, Refusal(err)
 		}
 	}
 

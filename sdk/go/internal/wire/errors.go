@@ -22,6 +22,10 @@ var (
 	ErrNotFound         = errors.New("concordat: not found")
 )
 
+// JobAdvice is part of every error and warning that a background job can get.
+const JobAdvice = "For a background job, use concordat.AfterCommit or a job queue in the database, because the request's rows are not visible before the commit; " +
+	"only the queue survives a crash (see docs/guides/job-queues.md). Use concordat.Outside only for work that needs none of those rows and may commit alone"
+
 // Error is why a whole transaction, or a request to the cluster, has failed. Package concordat turns it into its own Error,
 // and documents the fields.
 type Error struct {

@@ -2,7 +2,7 @@ import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import { Mutex } from "../support/mutex.js";
 import { withoutContext } from "../support/storage.js";
 import { race } from "../support/time.js";
-import { ConcordatError } from "../wire/errors.js";
+import { ConcordatError, JOB_ADVICE } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 import { Ownership } from "./ownership.js";
 import type { Scope } from "./transaction.js";
@@ -56,7 +56,7 @@ export class Turns {
   /** Returns the error for work that comes after the end of the request. */
   tooLate(): ConcordatError {
     this.wasUsedTooLate = true;
-    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns. Work for after the commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use outside()`;
+    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns. ${JOB_ADVICE}`;
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 

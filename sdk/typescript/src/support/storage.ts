@@ -24,6 +24,9 @@ export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...a
 /**
  * Runs work that takes no part in the run: its statements commit by themselves on another connection, also on a strict
  * pool, and its calls have no header.
+ *
+ * The work cannot see the request's rows before the commit. Start a background job that needs them from `afterCommit`,
+ * or from a job queue in the database. Only the queue survives a crash.
  */
 export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
   return storage.run("outside", async () => await work()); // the query of an ORM starts only when it is awaited

@@ -64,3 +64,8 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message || String((error as NodeJS.ErrnoException).code) : String(error);
 }
+
+/** Ends every error that a background job can get. */
+export const JOB_ADVICE =
+  "For a background job, use afterCommit() or a job queue in the database, because the request's rows are not visible before the commit; " +
+  "only the queue survives a crash (see docs/guides/job-queues.md). Use outside() only for work that needs none of those rows and may commit alone";

@@ -11,7 +11,7 @@ import { pendingCallbacks } from "../../request/callback.js";
 import { checkSender, context, waitForCallbacks } from "../../request/context.js";
 import type { Request } from "../../request/request.js";
 import { withoutContext } from "../../support/storage.js";
-import { ConcordatError } from "../../wire/errors.js";
+import { ConcordatError, JOB_ADVICE } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
 import { pooledConnections } from "../wrapped.js";
 
@@ -101,8 +101,7 @@ export function join<Connection extends EventEmitter>(
       if (typeof store === "object") return store.branch(source).then((local) => createStandIn(store, local));
       if (store === "outside" || !strict) return undefined;
 
-      const message =
-        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use outside() if it may commit alone";
+      const message = `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE}`;
       return Promise.reject(new ConcordatError("no-transaction", message));
     },
 

@@ -11,6 +11,7 @@ import importlib
 from typing import Any
 
 from ..request.context import current
+from ..wire.errors import JOB_ADVICE
 
 _Celery = importlib.import_module("celery").Celery
 _send_task = _Celery.send_task
@@ -20,9 +21,8 @@ _send_task = _Celery.send_task
 def _send_outside_runs(*args: Any, **options: Any) -> Any:
     if request := current():
         raise request.state.forbid(
-            "a Celery task would start before the global commit, and also after a rollback: use a job queue in the "
-            "database, as docs/guides/job-queues.md shows. If the task may be lost, send it in concordat.after_commit "
-            "or with Django's delay_on_commit; if it may start now and survive a rollback, in concordat.outside()"
+            "a Celery task would start before the global commit, and also after a rollback; Django's delay_on_commit "
+            f"waits like a callback. {JOB_ADVICE}"
         )
     return _send_task(*args, **options)
 

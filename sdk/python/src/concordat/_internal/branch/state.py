@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from ..runtime import Runtime
-from ..wire.errors import Error, NoTransactionError, RollbackOnlyError, RunTimeoutError
+from ..wire.errors import JOB_ADVICE, Error, NoTransactionError, RollbackOnlyError, RunTimeoutError
 from ..wire.failure import Failure
 from ..wire.signing import TransactionHeader
 from .isolation import Isolation
@@ -84,9 +84,8 @@ class RunState:
         """Raise an error unless the request may do more work."""
         if self.ended:
             raise NoTransactionError(
-                "the request has ended, or has begun to stream its response: do this work earlier. Work for after the "
-                "commit belongs in a job queue: see docs/guides/job-queues.md. If it may commit alone, use a new "
-                "session in concordat.outside()",
+                "the request has ended, or has begun to stream its response: do this work earlier. "
+                f"{JOB_ADVICE}, in a new session",
                 self.id,
             )
         self.check_failure()

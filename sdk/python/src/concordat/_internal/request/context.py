@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 
 from ..context import OUTSIDE, Bound, context
-from ..wire.errors import Error, NoTransactionError
+from ..wire.errors import JOB_ADVICE, Error, NoTransactionError
 from .request import Request
 from .serializable import INDEPENDENT_REFUSAL, PAYLOAD_REFUSAL
 
@@ -27,7 +27,7 @@ def check_strict() -> None:
     if context.get() is None:
         raise NoTransactionError(
             "this database is strict, and the work is outside a transaction: give a thread its context with "
-            "contextvars.copy_context().run, or mark the work with concordat.outside() if it may commit alone"
+            f"contextvars.copy_context().run, and wait for it. {JOB_ADVICE}"
         )
 
 
@@ -68,6 +68,9 @@ def outside() -> AbstractContextManager[None]:
 
     Its calls have no header, and its statements commit by themselves, also on a strict pool. They use another
     connection than the transaction, so with SQLAlchemy they need a session of their own.
+
+    The work cannot see the request's rows before the commit. Start a background job that needs them from
+    ``after_commit``, or from a job queue in the database. Only the queue survives a crash.
     """
     return Bound(OUTSIDE)
 

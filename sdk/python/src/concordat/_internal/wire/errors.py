@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+# Ends every error that a background job can get.
+JOB_ADVICE = (
+    "For a background job, use concordat.after_commit or a job queue in the database, because the request's rows are "
+    "not visible before the commit; only the queue survives a crash (see docs/guides/job-queues.md). Use "
+    "concordat.outside() only for work that needs none of those rows and may commit alone"
+)
+
 
 class Error(Exception):
     """The base class of this library's errors. ``id`` is that of the transaction, if there is one.

@@ -208,7 +208,12 @@ public final class Concordat {
         }
     }
 
-    /** Runs work that takes no part: its calls have no header, and its statements commit by themselves. */
+    /**
+     * Runs work that takes no part: its calls have no header, and its statements commit by themselves.
+     *
+     * <p>The work cannot see the request's rows before the commit. Start a background job that needs them from {@link
+     * #afterCommit}, or from a job queue in the database. Only the queue survives a crash.
+     */
     public static <E extends Throwable> void outside(Action<E> work) throws E {
         Context.run(Context.OUTSIDE, work);
     }

@@ -3,6 +3,7 @@ package io.github.concordattx.internal.request;
 import io.github.concordattx.Action;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.wire.RunState;
 import java.util.Map;
 
 /**
@@ -44,9 +45,7 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
             throw new ConcordatException.NoTransaction(
                     context.request.run.id,
                     "this task runs on another thread, where its work would commit alone. To take part, submit"
-                            + " Concordat.propagate(task) and wait for it. Otherwise make it a job, as"
-                            + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
-                            + " if it may commit alone, wrap its work in Concordat.outside");
+                            + " Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE);
         }
         return context.request;
     }

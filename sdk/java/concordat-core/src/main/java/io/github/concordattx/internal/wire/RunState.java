@@ -9,6 +9,13 @@ import java.util.function.Consumer;
  * work for the request share it, so none of them needs to know the request. It is safe for concurrent use.
  */
 public final class RunState {
+    /** Ends every error that a background job can get. */
+    public static final String JOB_ADVICE =
+            "For a background job, use Concordat.afterCommit or a job queue in the database,"
+                    + " because the request's rows are not visible before the commit; only the queue survives a crash (see"
+                    + " docs/guides/job-queues.md). Use Concordat.outside only for work that needs none of those rows and may"
+                    + " commit alone";
+
     public enum Role {
         CALLER,
         SERVICE,
@@ -179,9 +186,7 @@ public final class RunState {
     public void checkOpen() {
         if (ended) {
             throw new ConcordatException.NoTransaction(
-                    id,
-                    "the request has ended or its response has begun. Finish the work before that. Work for after the"
-                            + " commit belongs in a job queue: see docs/guides/job-queues.md");
+                    id, "the request has ended or its response has begun. Finish the work before that. " + JOB_ADVICE);
         }
     }
 

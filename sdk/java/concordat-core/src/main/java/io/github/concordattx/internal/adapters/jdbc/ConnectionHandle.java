@@ -217,7 +217,7 @@ public final class ConnectionHandle implements InvocationHandler {
             throw new ConcordatException.NoTransaction(
                     null,
                     "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
-                            + " a task on another thread, or Concordat.outside for work that should commit alone");
+                            + " a task on another thread that the request waits for. " + RunState.JOB_ADVICE);
         }
     }
 }
