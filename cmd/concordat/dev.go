@@ -27,9 +27,10 @@ private: it contains the signing key, and the link gives operator access to any 
 this machine.
 
 With COMMAND, such as your integration tests, dev prints neither. It runs COMMAND with the
-variables set, settles the transactions that are still prepared, stops, and exits with
-COMMAND's status. By default it then uses free ports and a separate data directory for
-each set of databases, so several instances can run in parallel on different databases.
+variables set, ends the processes that remain in COMMAND's process group, settles the
+transactions that are still prepared, and exits with COMMAND's status. It fails if a
+database stays unreachable for a minute. By default it uses new ports and a separate data
+directory for each set of databases, so instances on different databases can run in parallel.
 See docs/guides/testing.md.
 
 The data directory keeps the log, the certificates and the signing key, so a restart
@@ -54,7 +55,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
 	kv := flags.StringArray("kv", nil, "run an embedded key-value store with this `NAME`; repeatable")
 	flags.StringVar(&d.Dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory; with a command, a subdirectory of it for these databases)")
-	flags.Uint16Var(&d.Port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. 0 (the default with a command) reuses the previous ports, or picks free ones")
+	flags.Uint16Var(&d.Port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. 0 picks free ports: new ones with a command, where 0 is the default, and otherwise the previous ones if possible")
 	flags.BoolVar(&d.AllowSQL, "allow-sql", false, "let the agents execute the SQL statements of submitted transactions; interactive transactions do not need this")
 	flags.BoolVar(&d.TakeOver, "take-over", false, "take over databases whose cluster is gone, such as that of a deleted data directory; this rolls back its prepared branches")
 	otlpFlag(flags, &d.OTLP)

@@ -25,21 +25,25 @@ func newCheckRollbackCommand(a *app) *cobra.Command {
 running 'concordat dev' and the variables that dev has printed.
 
 COMMAND exercises the application, for example with curl. While it runs, every transaction
-that tries to commit is rolled back instead. The check then compares all tables of dev's
-databases with their previous contents. It does not undo the changes that it finds.
+that tries to commit is rolled back instead. The check compares all tables of dev's
+databases with their previous contents, at each commit request and at the end. It does not
+undo the changes that it finds.
 
-The exit status is 0 only if a transaction was rolled back, every row could be read, and
-no table changed. COMMAND's exit status is ignored, because its requests are expected to
-fail. Its output goes to standard error. Commits resume when the check ends or is killed.
+The result is FAILED if a table changed, or if more transactions tried to commit than
+expected. It is INCONCLUSIVE if something could not be checked, such as a transaction that
+never reached its commit. The exit status is 0 only for PASSED. COMMAND's exit status is
+ignored, because its requests are expected to fail. Its output goes to standard error.
+Commits resume when the check ends or is killed.
 
 See docs/guides/testing.md for the limitations of this check.`,
 		Example: `  concordat dev check-rollback -- curl -s -d seat=12A http://127.0.0.1:8080/bookings
-  concordat dev check-rollback --ignore django_session --ignore 'shop:qrtz_*' -o json -- ./place-orders.sh`,
+  concordat dev check-rollback --transactions 3 --ignore django_session --ignore 'shop:qrtz_*' -o json -- ./place-orders.sh`,
 		Args: commandAfterDash,
 	}
 	a.clientFlags(cmd)
 	ignore := cmd.Flags().StringSlice("ignore", nil, "do not check these `tables`, each [PARTICIPANT:][SCHEMA.]TABLE, where * in a schema or table matches any text; repeatable")
-	wait := cmd.Flags().Duration("wait", 2*time.Second, "how long to wait for background work after the command and the rollbacks")
+	wait := cmd.Flags().Duration("wait", 2*time.Second, "how long to wait for background work after the command and the rollbacks; must exceed the polling interval of your job workers")
+	transactions := cmd.Flags().Uint32("transactions", 1, "the exact `number` of transactions that the command runs, not counting the library's retries")
 
 	return a.printing(cmd, func(args []string) (*output, error) {
 		if err := checkCommand(args); err != nil {
@@ -48,12 +52,15 @@ See docs/guides/testing.md for the limitations of this check.`,
 		if *wait < 0 {
 			return nil, usageErrorf("--wait: must not be negative, got %s", *wait)
 		}
+		if *transactions == 0 {
+			return nil, usageErrorf("--transactions: must be at least 1")
+		}
 		if len(a.nodes) == 0 { // the default is the address of a server
 			return nil, usageErrorf("%s is not set: start 'concordat dev', and load the variables that it prints into this shell", config.NodesVariable)
 		}
 
 		options := rollbackcheck.Options{
-			Request: &pb.CheckRollbackRequest{Ignore: *ignore, Wait: durationpb.New(*wait)},
+			Request: &pb.CheckRollbackRequest{Ignore: *ignore, Wait: durationpb.New(*wait), Transactions: *transactions},
 			Command: func(ctx context.Context) (int, error) {
 				fmt.Fprint(a.stderr, line("Running %s. Every transaction that tries to commit is rolled back, so expect errors.", args[0]))
 				defer fmt.Fprintln(a.stderr) // the body of a response often lacks a final newline
@@ -97,7 +104,7 @@ func rollbackCheckText(r *pb.RollbackCheck) *text {
 		}
 	}
 	if len(r.GetFailed()) > 0 {
-		t.line("\nFailed before the commit, so not checked to the end ('concordat tx explain ID' says why):").header("  TRANSACTION", "NAME")
+		t.line("\nNever reached the commit, so not checked to the end ('concordat tx explain ID' says why):").header("  TRANSACTION", "NAME")
 		for _, tx := range r.GetFailed() {
 			t.row("  "+tx.GetId(), tx.GetName())
 		}
@@ -105,13 +112,13 @@ func rollbackCheckText(r *pb.RollbackCheck) *text {
 	if len(r.GetChanges()) > 0 {
 		t.line("\nChanged anyway:").header("  DATABASE", "TABLE", "CHANGE")
 		for _, change := range r.GetChanges() {
-			t.row("  "+change.GetParticipant(), change.GetTable(), changeText(change))
+			t.row("  "+change.GetParticipant(), change.GetTable(), changeText(change)+when(change.GetUndone(), " (undone after the commit request)"))
 		}
 	}
 
 	addCauses(t, r)
 	if r.GetPassed() {
-		t.line("\nNot checked: code after the commit, writes that commit later than --wait, messages, files and caches.")
+		t.line(limitsOfAPass)
 	}
 	return t.line("\n%s.", verdictText(r))
 }
@@ -129,6 +136,30 @@ func changeText(c *pb.TableChange) string {
 }
 
 const (
+	limitsOfAPass = `
+The check cannot see code that runs only after a successful commit, jobs that start too early to
+find the request's rows or later than --wait, or changes to messages, files and caches.`
+
+	causesOfSurplus = `
+The context was probably lost, so that a second transaction began: the check saw %d transactions,
+and expected %d. Each would commit or roll back by itself. The usual causes:
+  - A call went through a client that is not wrapped, and the service began its own transaction.
+  - A transaction function started on another thread, or without its caller's context.
+  - The application repeated the request after the check's error, or served another request.
+Only if these transactions are meant to be independent, give their number with --transactions.`
+
+	causesOfShortfall = `
+The check saw only %d of %d transactions. The command may have stopped at the first error, or a later
+step may need an earlier one to commit. Check such steps separately.`
+
+	adviceForFailed = `
+A transaction that never reached its commit has not run all its code. Use a request that would
+commit, or raise --wait if the transaction was still running.`
+
+	adviceForSnapshot = `
+An error handler may have undone an escaped write unnoticed. Check again, with a longer deadline in
+the caller, and while no migration or maintenance locks the tables.`
+
 	causesOfNoTransaction = `
 No transaction tried to commit. The usual causes:
   - The request failed earlier, for example at the login. See the command's output above.
@@ -140,22 +171,43 @@ No transaction tried to commit. The usual causes:
 No rolled-back transaction included %s. The usual causes:
   - The call to the service went through a client that is not wrapped, or was made on another thread.
   - The service's pool or data source is not wrapped, or the service writes on another thread.
+  - The request enqueued a job outside the database, and a worker ran it.
   - Another transaction used only that database, and a one-phase commit.`
 
 	causesBesideBranch = `
 A transaction included %s, but these writes were not part of it. The usual causes:
   - They went through a second pool or data source, or a client, that is not wrapped.
   - They ran on another thread, such as that of an executor or a circuit breaker.
-  - They ran before or after the transaction, were marked as outside work, or used a one-phase commit.`
+  - The request enqueued a job outside the database, and a worker ran it.
+  - They ran before the transaction or in an error handler, were marked as outside work, or used a one-phase commit.`
 
 	adviceForChanges = `
-The changes are still in the database. Reset the data before you check again, because a write of the
-same values cannot be seen. For remedies, see docs/guides/testing.md#diagnosing-escaped-writes.
-If a table is meant to change without a commit, as sessions and error logs are, exclude it with --ignore TABLE.`
+The check does not undo these changes. Reset the data before you check again, because a write of the
+same values cannot be seen. A strict pool finds a statement that has lost its context, by making it
+fail. For remedies, see docs/guides/testing.md#diagnosing-escaped-writes.
+If a table is meant to change without a commit, as those of sessions, error logs and id generators
+are, exclude it with --ignore TABLE.`
 )
 
 // addCauses adds only the causes that fit what the check has seen.
 func addCauses(t *text, r *pb.RollbackCheck) {
+	seen := len(r.GetRolledBack()) + len(r.GetFailed())
+	switch expected := int(r.GetExpectedTransactions()); {
+	case seen > expected:
+		t.line(causesOfSurplus, seen, expected)
+	case seen > 0 && seen < expected:
+		t.line(causesOfShortfall, seen, expected)
+	case len(r.GetFailed()) > 0:
+		t.line(adviceForFailed)
+	}
+
+	for _, tx := range withoutSnapshot(r) {
+		t.line("\nThe tables were not checked at the commit request of transaction %s: %s.", dash(tx.GetId()), tx.GetSnapshotError())
+	}
+	if len(withoutSnapshot(r)) > 0 {
+		t.line(adviceForSnapshot)
+	}
+
 	var withBranch, withoutBranch []string
 	for _, c := range r.GetChanges() {
 		includesDatabase := func(tx *pb.CheckedTransaction) bool { return slices.Contains(tx.GetParticipants(), c.GetParticipant()) }
@@ -169,6 +221,8 @@ func addCauses(t *text, r *pb.RollbackCheck) {
 		}
 	}
 
+	slices.Sort(withBranch)
+	slices.Sort(withoutBranch)
 	if len(r.GetRolledBack()) == 0 {
 		t.line(causesOfNoTransaction)
 	} else {
@@ -181,13 +235,27 @@ func addCauses(t *text, r *pb.RollbackCheck) {
 	t.lines("\nA transaction included %s, which 'concordat dev' cannot read. Restart dev with that database in --postgres or --mysql.", r.GetUnchecked()...)
 }
 
+// withoutSnapshot returns the transactions at whose commit request the tables could not be compared.
+func withoutSnapshot(r *pb.RollbackCheck) []*pb.CheckedTransaction {
+	return slices.DeleteFunc(slices.Clone(r.GetRolledBack()), func(tx *pb.CheckedTransaction) bool { return tx.GetSnapshotError() == "" })
+}
+
 func verdictText(r *pb.RollbackCheck) string {
 	verdict := "FAILED"
-	if r.GetPassed() {
+	switch {
+	case r.GetPassed():
 		verdict = "PASSED"
+	case r.GetInconclusive():
+		verdict = "INCONCLUSIVE"
 	}
-	return fmt.Sprintf("%s: %s rolled back, %s changed", verdict, counted(len(r.GetRolledBack()), "transaction"), counted(len(r.GetChanges()), "table")) +
-		when(len(r.GetFailed()) > 0, ", "+counted(len(r.GetFailed()), "transaction")+" not checked to the end") +
+
+	rolledBack := counted(len(r.GetRolledBack()), "transaction") + " rolled back"
+	if expected := int(r.GetExpectedTransactions()); len(r.GetRolledBack()) != expected {
+		rolledBack += fmt.Sprintf(" (expected %d)", expected)
+	}
+	incomplete := len(r.GetFailed()) + len(withoutSnapshot(r))
+	return fmt.Sprintf("%s: %s, %s changed", verdict, rolledBack, counted(len(r.GetChanges()), "table")) +
+		when(incomplete > 0, ", "+counted(incomplete, "transaction")+" not checked to the end") +
 		when(len(r.GetUnchecked()) > 0, ", "+counted(len(r.GetUnchecked()), "database")+" not checked")
 }
 

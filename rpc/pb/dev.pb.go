@@ -90,7 +90,9 @@ type CheckRollbackRequest struct {
 	// The tables not to read, each [PARTICIPANT:][SCHEMA.]TABLE, in which * matches any text.
 	Ignore []string `protobuf:"bytes,1,rep,name=ignore,proto3" json:"ignore,omitempty"`
 	// How long to wait for background work after the rollbacks.
-	Wait          *durationpb.Duration `protobuf:"bytes,2,opt,name=wait,proto3" json:"wait,omitempty"`
+	Wait *durationpb.Duration `protobuf:"bytes,2,opt,name=wait,proto3" json:"wait,omitempty"`
+	// The number of distinct transactions that the command should run; 0 means 1.
+	Transactions  uint32 `protobuf:"varint,3,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +139,13 @@ func (x *CheckRollbackRequest) GetWait() *durationpb.Duration {
 		return x.Wait
 	}
 	return nil
+}
+
+func (x *CheckRollbackRequest) GetTransactions() uint32 {
+	if x != nil {
+		return x.Transactions
+	}
+	return 0
 }
 
 type CheckRollbackEvent struct {
@@ -242,22 +251,26 @@ func (*CheckRollbackEvent_Result) isCheckRollbackEvent_Event() {}
 
 type RollbackCheck struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A transaction was rolled back, all its databases were checked, and no table changed.
+	// Exactly the expected number of transactions ran, each was checked completely, and no table changed.
 	Passed bool `protobuf:"varint,1,opt,name=passed,proto3" json:"passed,omitempty"`
 	// The exit status of the command, which the client fills in. It does not affect passed.
 	CommandStatus uint32             `protobuf:"varint,2,opt,name=command_status,json=commandStatus,proto3" json:"command_status,omitempty"`
 	Databases     []*CheckedDatabase `protobuf:"bytes,3,rep,name=databases,proto3" json:"databases,omitempty"`
 	// The transactions that tried to commit.
 	RolledBack []*CheckedTransaction `protobuf:"bytes,4,rep,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`
-	// The transactions whose callers reported a failure before the commit. They do not count.
+	// The transactions that never tried to commit: they failed, were abandoned, or are still running.
 	Failed  []*CheckedTransaction `protobuf:"bytes,5,rep,name=failed,proto3" json:"failed,omitempty"`
 	Changes []*TableChange        `protobuf:"bytes,6,rep,name=changes,proto3" json:"changes,omitempty"`
 	// The databases of rolled-back transactions that dev cannot read, because a separate agent serves them.
 	Unchecked []string `protobuf:"bytes,7,rep,name=unchecked,proto3" json:"unchecked,omitempty"`
 	// The patterns of --ignore that matched no table.
 	UnusedIgnores []string `protobuf:"bytes,8,rep,name=unused_ignores,json=unusedIgnores,proto3" json:"unused_ignores,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The check has found no fault, but has not passed, because it could not check everything.
+	Inconclusive bool `protobuf:"varint,9,opt,name=inconclusive,proto3" json:"inconclusive,omitempty"`
+	// The value of --transactions.
+	ExpectedTransactions uint32 `protobuf:"varint,10,opt,name=expected_transactions,json=expectedTransactions,proto3" json:"expected_transactions,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *RollbackCheck) Reset() {
@@ -344,6 +357,20 @@ func (x *RollbackCheck) GetUnusedIgnores() []string {
 		return x.UnusedIgnores
 	}
 	return nil
+}
+
+func (x *RollbackCheck) GetInconclusive() bool {
+	if x != nil {
+		return x.Inconclusive
+	}
+	return false
+}
+
+func (x *RollbackCheck) GetExpectedTransactions() uint32 {
+	if x != nil {
+		return x.ExpectedTransactions
+	}
+	return 0
 }
 
 // A database whose tables were compared.
@@ -433,7 +460,9 @@ type CheckedTransaction struct {
 	// Its name in the application, if it has one.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The participants at which it had a branch; empty if it failed before the commit.
-	Participants  []string `protobuf:"bytes,3,rep,name=participants,proto3" json:"participants,omitempty"`
+	Participants []string `protobuf:"bytes,3,rep,name=participants,proto3" json:"participants,omitempty"`
+	// Why the state of the tables at its commit request is unknown; empty if that state was checked.
+	SnapshotError string `protobuf:"bytes,4,opt,name=snapshot_error,json=snapshotError,proto3" json:"snapshot_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -489,6 +518,13 @@ func (x *CheckedTransaction) GetParticipants() []string {
 	return nil
 }
 
+func (x *CheckedTransaction) GetSnapshotError() string {
+	if x != nil {
+		return x.SnapshotError
+	}
+	return ""
+}
+
 // A table that changed although every transaction rolled back.
 type TableChange struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -503,8 +539,10 @@ type TableChange struct {
 	Columns []string `protobuf:"bytes,6,rep,name=columns,proto3" json:"columns,omitempty"`
 	// The table's storage engine, if that cannot roll back.
 	NontransactionalEngine string `protobuf:"bytes,7,opt,name=nontransactional_engine,json=nontransactionalEngine,proto3" json:"nontransactional_engine,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// The change was visible at a commit request, but the application undid it before the check ended.
+	Undone        bool `protobuf:"varint,8,opt,name=undone,proto3" json:"undone,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TableChange) Reset() {
@@ -586,19 +624,27 @@ func (x *TableChange) GetNontransactionalEngine() string {
 	return ""
 }
 
+func (x *TableChange) GetUndone() bool {
+	if x != nil {
+		return x.Undone
+	}
+	return false
+}
+
 var File_concordat_v1_dev_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\n" +
-	"\x16concordat/v1/dev.proto\x12\fconcordat.v1\x1a\x1egoogle/protobuf/duration.proto\"]\n" +
+	"\x16concordat/v1/dev.proto\x12\fconcordat.v1\x1a\x1egoogle/protobuf/duration.proto\"\x81\x01\n" +
 	"\x14CheckRollbackRequest\x12\x16\n" +
 	"\x06ignore\x18\x01 \x03(\tR\x06ignore\x12-\n" +
-	"\x04wait\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"\x8a\x01\n" +
+	"\x04wait\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12\"\n" +
+	"\ftransactions\x18\x03 \x01(\rR\ftransactions\"\x8a\x01\n" +
 	"\x12CheckRollbackEvent\x12\x1c\n" +
 	"\bprogress\x18\x01 \x01(\tH\x00R\bprogress\x12\x16\n" +
 	"\x05ready\x18\x02 \x01(\bH\x00R\x05ready\x125\n" +
 	"\x06result\x18\x03 \x01(\v2\x1b.concordat.v1.RollbackCheckH\x00R\x06resultB\a\n" +
-	"\x05event\"\x82\x03\n" +
+	"\x05event\"\xdb\x03\n" +
 	"\rRollbackCheck\x12\x16\n" +
 	"\x06passed\x18\x01 \x01(\bR\x06passed\x12%\n" +
 	"\x0ecommand_status\x18\x02 \x01(\rR\rcommandStatus\x12;\n" +
@@ -608,17 +654,21 @@ const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\x06failed\x18\x05 \x03(\v2 .concordat.v1.CheckedTransactionR\x06failed\x123\n" +
 	"\achanges\x18\x06 \x03(\v2\x19.concordat.v1.TableChangeR\achanges\x12\x1c\n" +
 	"\tunchecked\x18\a \x03(\tR\tunchecked\x12%\n" +
-	"\x0eunused_ignores\x18\b \x03(\tR\runusedIgnores\"\x93\x01\n" +
+	"\x0eunused_ignores\x18\b \x03(\tR\runusedIgnores\x12\"\n" +
+	"\finconclusive\x18\t \x01(\bR\finconclusive\x123\n" +
+	"\x15expected_transactions\x18\n" +
+	" \x01(\rR\x14expectedTransactions\"\x93\x01\n" +
 	"\x0fCheckedDatabase\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +
 	"\x06tables\x18\x03 \x01(\rR\x06tables\x12\x12\n" +
 	"\x04rows\x18\x04 \x01(\x04R\x04rows\x12\x18\n" +
-	"\aignored\x18\x05 \x03(\tR\aignored\"\\\n" +
+	"\aignored\x18\x05 \x03(\tR\aignored\"\x83\x01\n" +
 	"\x12CheckedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\"\n" +
-	"\fparticipants\x18\x03 \x03(\tR\fparticipants\"\xf9\x02\n" +
+	"\fparticipants\x18\x03 \x03(\tR\fparticipants\x12%\n" +
+	"\x0esnapshot_error\x18\x04 \x01(\tR\rsnapshotError\"\x91\x03\n" +
 	"\vTableChange\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x122\n" +
@@ -628,7 +678,8 @@ const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\n" +
 	"rows_after\x18\x05 \x01(\x04R\trowsAfter\x12\x18\n" +
 	"\acolumns\x18\x06 \x03(\tR\acolumns\x127\n" +
-	"\x17nontransactional_engine\x18\a \x01(\tR\x16nontransactionalEngine\"k\n" +
+	"\x17nontransactional_engine\x18\a \x01(\tR\x16nontransactionalEngine\x12\x16\n" +
+	"\x06undone\x18\b \x01(\bR\x06undone\"k\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bINSERTED\x10\x01\x12\v\n" +

@@ -68,11 +68,15 @@ func TestCheckRollback(t *testing.T) {
 		run("passes", checkPasses)
 		run("escapes", checkFindsEscapes)
 		run("nothing checked", checkNeedsSomethingToCheck)
+		run("undone writes", checkFindsUndoneWrites)
+		run("maintenance", checkIgnoresMaintenance)
 		if s.driver == "mysql" {
+			run("caller gives up", checkNeedsAWaitingCaller)
 			run("tables", checkMySQLTables)
 			return
 		}
 		run("tables", checkPostgresTables)
+		run("transactions", checkCountsTransactions)
 		run("background work", checkWaitsForBackgroundWork)
 		run("lifetime", checkLifetime)
 	})
@@ -81,8 +85,8 @@ func TestCheckRollback(t *testing.T) {
 func checkPasses(t *testing.T, d *dev, s shop) {
 	out := d.check(0, s.leaky("transaction", "DELETE FROM stock"))
 	expectAll(t, out, "'concordat dev check-rollback' is running", "exited with status 1", "/"+s.name+" 2 3 -", "place an order shop",
-		"PASSED: 1 transaction rolled back, no table changed.")
-	if strings.Count(out, "the function runs") != 1 || strings.Contains(out, "Failed before") {
+		"only after a successful commit", "later than --wait", "PASSED: 1 transaction rolled back, no table changed.")
+	if strings.Count(out, "the function runs") != 1 || strings.Contains(out, "Never reached") {
 		t.Errorf("the transaction was retried, or is listed twice:\n%s", out)
 	}
 	s.expectNothingPrepared(t)
@@ -112,16 +116,101 @@ func checkFindsEscapes(t *testing.T, d *dev, s shop) {
 }
 
 func checkNeedsSomethingToCheck(t *testing.T, d *dev, s shop) {
-	expectAll(t, d.check(1, []string{"true"}), "FAILED: no transaction rolled back, no table changed.")
-	expectAll(t, d.check(1, s.leaky("transaction", "no SQL")), "Failed before the commit", "1 transaction not checked to the end.", "No transaction tried to commit")
+	expectAll(t, d.check(1, []string{"true"}), "INCONCLUSIVE: no transaction rolled back (expected 1), no table changed.")
+	expectAll(t, d.check(1, s.leaky("transaction", "no SQL")), "Never reached the commit", "1 transaction not checked to the end.", "No transaction tried to commit")
 	expectAll(t, d.check(1, s.leaky("one-phase", "SELECT 1")), "shop orders 1 row inserted", "one-phase commit", "no transaction rolled back")
 	expectAll(t, d.check(1, s.leaky("transaction", "SELECT 1"), "--ignore", "*"), "no table to check")
+}
+
+func withVariable(variable string, command []string) []string {
+	return append([]string{"env", variable}, command...)
+}
+
+// inOrder returns a command that runs several, whatever their statuses are.
+func inOrder(commands ...[]string) []string {
+	var script string
+	var args []string
+	for _, command := range commands {
+		for _, arg := range command {
+			args = append(args, arg)
+			script += fmt.Sprintf(`"${%d}" `, len(args))
+		}
+		script += "\n"
+	}
+	return append([]string{"sh", "-c", script, "sh"}, args...)
+}
+
+// The check's own error makes the application compensate for its escaped write.
+func checkFindsUndoneWrites(t *testing.T, d *dev, s shop) {
+	execute(t, openDatabase(t, s.driver, s.dsn), "CREATE TABLE uploads (n int)")
+	defer s.execute(t, "DROP TABLE uploads")
+
+	for _, c := range []struct{ write, undo, want string }{
+		{"INSERT INTO stock (item) VALUES (9)", "DELETE FROM stock WHERE item = 9", "stock 1 row inserted"},
+		{"UPDATE stock SET quantity = quantity - 1", "UPDATE stock SET quantity = quantity + 1", "stock updated: quantity"},
+		{"INSERT INTO uploads VALUES (1)", "TRUNCATE uploads", "uploads 1 row inserted"},
+	} {
+		out := d.check(1, withVariable("UNDO="+c.undo, s.leaky("unwrapped-pool", c.write)))
+		expectAll(t, out, "shop "+c.want+" (undone after the commit request)", "FAILED: 1 transaction rolled back, 1 table changed.")
+	}
+}
+
+func checkIgnoresMaintenance(_ *testing.T, d *dev, s shop) {
+	rewrite := map[string]string{"pgx": "VACUUM (FULL, FREEZE) stock", "mysql": "OPTIMIZE TABLE stock"}[s.driver]
+	d.check(0, withVariable("UNDO="+rewrite, s.leaky("unwrapped-pool", rewrite)))
+
+	const lockRows = "SELECT * FROM stock FOR UPDATE"
+	d.check(0, withVariable("UNDO="+lockRows, s.leaky("transaction", lockRows)))
+	if s.driver == "pgx" {
+		d.check(0, s.leaky("transaction", "TRUNCATE stock")) // nobody can read the table until the rollback
+	}
+}
+
+// A table lock delays the snapshot, and the caller cancels its commit meanwhile.
+func checkNeedsAWaitingCaller(t *testing.T, d *dev, s shop) {
+	printPID := []string{"sh", "-c", `echo "pid $$."; exec "$@"`, "sh"}
+	check := d.launchCheck(append(printPID, s.leaky("locking-session", "LOCK TABLES stock WRITE")...))
+	eventually.True(t, "the snapshot waits", func() bool {
+		return queryValue(t, s.admin, "SELECT count(*) FROM information_schema.processlist WHERE state LIKE 'Waiting for table%'") != "0"
+	})
+
+	must(t, syscall.Kill(printedPID(t, check.Tail(1<<20)), syscall.SIGUSR1))
+	expectAll(t, expectStatus(t, check, 1), "its caller stopped waiting", "INCONCLUSIVE: 1 transaction rolled back, no table changed, 1 transaction not checked")
+	s.expectNothingPrepared(t)
+}
+
+func checkCountsTransactions(t *testing.T, d *dev, s shop) {
+	const insert = "INSERT INTO orders VALUES (2)"
+	correct, failing := s.leaky("transaction", insert), s.leaky("transaction", "no SQL")
+
+	t.Log("a transaction function starts on another thread")
+	out := d.check(1, s.leaky("second-transaction", insert))
+	expectAll(t, out, "context was probably lost", "FAILED: 2 transactions rolled back (expected 1), no table changed.")
+	if strings.Index(out, "--transactions") < strings.Index(out, "another thread") {
+		t.Errorf("the flag must come last:\n%s", out)
+	}
+
+	t.Log("the number is exact")
+	d.check(0, inOrder(correct, correct), "--transactions", "2")
+	expectAll(t, d.check(1, correct, "--transactions", "2"), "only 1 of 2", "INCONCLUSIVE")
+
+	t.Log("a transaction never reaches its commit")
+	for _, unfinished := range [][]string{failing, s.leaky("crash", insert)} {
+		expectAll(t, d.check(1, inOrder(correct, unfinished)), "context was probably lost", "INCONCLUSIVE", "1 transaction not checked to the end")
+	}
+
+	t.Log("retries are one transaction, and the branch of the earlier crash is none")
+	out = d.check(0, s.leaky("first-run", "DO 'BEGIN RAISE serialization_failure; END'"))
+	expectAll(t, out, "the function runs\nthe function runs\n")
+	d.check(0, withVariable("ID=order-1", inOrder(failing, correct, correct)))
 }
 
 func checkMySQLTables(t *testing.T, d *dev, s shop) {
 	s.execute(t, "CREATE TABLE visits (n int, hidden int INVISIBLE) ENGINE = MyISAM", "INSERT INTO visits VALUES (1), (2)",
 		"CREATE TABLE `odd ``name` (id int AUTO_INCREMENT PRIMARY KEY)")
 	expectAll(t, d.check(1, s.leaky("transaction", "UPDATE visits SET hidden = 1")), "shop visits updated: hidden", "uses MyISAM")
+	undone := withVariable("UNDO=UPDATE visits SET hidden = 1", s.leaky("transaction", "UPDATE visits SET hidden = 3"))
+	expectAll(t, d.check(1, undone), "shop visits updated: hidden (undone")
 	s.execute(t, "ALTER TABLE visits ENGINE = InnoDB")
 	d.check(0, s.leaky("transaction", "UPDATE visits SET hidden = 2"))
 
@@ -243,7 +332,8 @@ func TestCheckRollbackInCI(t *testing.T) {
 	dsn, address := server.AdminDSN("postgres"), cluster.Network(t)+"1:8080"
 	execute(t, openDatabase(t, "pgx", dsn), "CREATE TABLE orders (n int)")
 
-	const app = `leaky pgx "$DATABASE_URL" "$WRITE_BY" 'INSERT INTO orders VALUES (2)'`
+	// Like npm, this launcher passes no signal on to the server.
+	const app = `(leaky pgx "$DATABASE_URL" "$WRITE_BY" 'INSERT INTO orders VALUES (2)'; true)`
 	blocks := document.Blocks(t, root, []string{"./my-app", app, "127.0.0.1:8080", address}, "docs/guides/testing.md: Verifying rollback")
 	save, run := blocks[0], blocks[1]
 
@@ -279,11 +369,12 @@ func TestCheckRollbackOfAMillionRows(t *testing.T) {
 		}
 
 		start, before := time.Now(), peakMiB()
-		out := d.check(1, s.leaky("unwrapped-pool", "UPDATE big SET price = 0.01 WHERE id = 777777"), "--wait", "2s")
+		escape := s.leaky("unwrapped-pool", "UPDATE big SET price = price + 0.01 WHERE id = 777777")
+		out := d.check(1, withVariable("UNDO=UPDATE big SET price = price - 0.01 WHERE id = 777777", escape), "--wait", "2s")
 		took, grown := time.Since(start), peakMiB()-before
 		t.Logf("%s, and the peak memory of dev has grown by %d MiB\n%s", took, grown, out)
 
-		expectAll(t, out, " 2 1048576 ", "shop big updated: price")
+		expectAll(t, out, " 2 1048576 ", "shop big updated: price (undone")
 		if took > *checkLimit || grown > 100 { // the table has 160 MiB, and a node keeps up to 64 MiB of garbage
 			t.Errorf("want at most %s and 100 MiB", *checkLimit)
 		}

@@ -4,6 +4,7 @@ import (
 	"database/sql"
 	"errors"
 	"flag"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -139,6 +140,12 @@ func TestDevRunsACommand(t *testing.T) {
 			t.Error("the command has run")
 		}
 
+		t.Log("with another data directory, it names the right one")
+		out := expectStatus(t, launch(t, home, "dev", "--data-dir", t.TempDir(), s.flag, "shop="+s.dsn, "--", "true"), 1)
+		_, owner, _ := strings.Cut(strings.TrimSpace(out), "with --data-dir ")
+		expectAll(t, owner, home)
+		expectStatus(t, launch(t, home, "dev", "--data-dir", owner, s.flag, "shop="+s.dsn, "--", "true"), 0)
+
 		t.Log("another one runs meanwhile, and after SIGTERM the command can still use the node")
 		first := dev(home, "sh", "-c", `trap '"$0" participants list; exit 2' TERM; `+untilOrphaned, cluster.Program("concordat"))
 		awaitOutput(t, first, "started")
@@ -148,6 +155,43 @@ func TestDevRunsACommand(t *testing.T) {
 			t.Errorf("the output is %q", out)
 		}
 	})
+}
+
+// printedPID returns N of the text "pid N." in a command's output.
+func printedPID(t *testing.T, output string) (pid int) {
+	t.Helper()
+	_, rest, _ := strings.Cut(output, "pid ")
+	_, err := fmt.Sscanf(rest, "%d.", &pid)
+	must(t, err)
+	return pid
+}
+
+func TestDevLeavesNoProcessBehind(t *testing.T) {
+	t.Parallel()
+	home := t.TempDir()
+	const startServer = `sleep 600 & echo "pid $!. nodes $CONCORDAT_HTTP_NODES"; `
+
+	var lastNodes string
+	for _, c := range []struct {
+		script string
+		status int
+	}{
+		{startServer + "exit 0", 0},
+		{"trap '' TERM; " + startServer + "exit 3", 3},
+		{startServer + "kill -9 $PPID; wait", -1},
+	} {
+		out := expectStatus(t, launch(t, home, "dev", "--", "sh", "-c", c.script), c.status)
+		eventually.True(t, "the server has ended", func() bool {
+			status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", printedPID(t, out)))
+			return syscall.Kill(printedPID(t, out), 0) != nil || strings.Contains(string(status), "zombie")
+		})
+
+		_, nodes, _ := strings.Cut(out, "nodes ")
+		if nodes == lastNodes {
+			t.Errorf("two starts have used %s", nodes)
+		}
+		lastNodes = nodes
+	}
 }
 
 func TestDevAfterADatabaseIsRecreated(t *testing.T) {

@@ -4,6 +4,8 @@
 //
 // It runs one transaction, which inserts a row into the table orders and then sends STATEMENT by one of the paths in main.
 // If the variable LISTEN has an address, it does that for each POST request instead.
+// Otherwise its error handler executes the statement in the variable UNDO, and SIGUSR1 cancels the transaction.
+// The variable ID chooses an idempotency key.
 package main
 
 import (
@@ -14,7 +16,10 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"os/signal"
 	"strings"
+	"sync"
+	"syscall"
 	"time"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
@@ -33,11 +38,8 @@ func main() {
 	client, err := concordat.NewClient(concordat.Config{})
 	check(err)
 
-	options := []concordat.Option{concordat.WithName("place an order"), concordat.WithTimeout(30 * time.Second)}
-	if path == "one-phase" {
-		options = append(options, concordat.WithOnePhaseCommit())
-	}
-
+	options := optionsFor(path)
+	conflicts := 1
 	placeOrder := func(ctx context.Context) error {
 		log.Print("the function runs")
 		if path == "crash" { // leaves the service's branch prepared
@@ -55,24 +57,63 @@ func main() {
 			result := make(chan error)
 			go func() { result <- execute(context.Background(), db, statement) }()
 			return <-result
+		case "second-transaction":
+			var thread sync.WaitGroup
+			thread.Go(func() {
+				_, err := client.Transaction(context.Background(), func(ctx context.Context) error { return execute(ctx, db, statement) })
+				log.Print(err)
+			})
+			thread.Wait()
+			return nil
+		case "first-run": // the statement should cause a conflict
+			if conflicts--; conflicts < 0 {
+				return nil
+			}
+			return execute(ctx, db, statement)
+		case "locking-session": // keeps its locks until the process ends
+			session, err := unwrapped.Conn(ctx)
+			check(err)
+			_, err = session.ExecContext(ctx, statement)
+			return err
 		default:
 			return execute(ctx, db, statement)
 		}
 	}
 
 	if address := os.Getenv("LISTEN"); address != "" {
-		http.HandleFunc("GET /health", func(http.ResponseWriter, *http.Request) {})
-		http.HandleFunc("POST /", func(w http.ResponseWriter, r *http.Request) {
-			if _, err := client.Transaction(r.Context(), placeOrder, options...); err != nil {
-				http.Error(w, err.Error(), http.StatusInternalServerError)
-			}
-		})
-		log.Fatal(http.ListenAndServe(address, nil))
+		serve(address, client, placeOrder, options)
 	}
 
-	_, err = client.Transaction(context.Background(), placeOrder, options...)
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGUSR1)
+	defer stop()
+	_, err = client.Transaction(ctx, placeOrder, options...)
+	if undo := os.Getenv("UNDO"); err != nil && undo != "" {
+		check(execute(context.Background(), unwrapped, undo))
+	}
 	client.Close()
 	check(err)
+}
+
+// serve runs a transaction for each POST request, and does not return.
+func serve(address string, client *concordat.Client, placeOrder func(context.Context) error, options []concordat.Option) {
+	http.HandleFunc("GET /health", func(http.ResponseWriter, *http.Request) {})
+	http.HandleFunc("POST /", func(w http.ResponseWriter, r *http.Request) {
+		if _, err := client.Transaction(r.Context(), placeOrder, options...); err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+		}
+	})
+	log.Fatal(http.ListenAndServe(address, nil))
+}
+
+func optionsFor(path string) []concordat.Option {
+	options := []concordat.Option{concordat.WithName("place an order"), concordat.WithTimeout(30 * time.Second)}
+	if path == "one-phase" {
+		options = append(options, concordat.WithOnePhaseCommit())
+	}
+	if id := os.Getenv("ID"); id != "" {
+		options = append(options, concordat.WithID(id))
+	}
+	return options
 }
 
 // startService returns the URL of a service that executes the body of each request.

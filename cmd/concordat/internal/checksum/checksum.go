@@ -79,6 +79,9 @@ func (t *Table) add(row [][]byte) {
 type session interface {
 	// list returns the application's tables, sorted by name. It fails rather than omit one.
 	list(ctx context.Context) ([]*Table, error)
+	// snapshot is like list, but later scans see the transactional tables as they are now. It omits the tables that skip
+	// selects. It locks the others against DDL, because a snapshot does not hide the effects of TRUNCATE or ALTER TABLE.
+	snapshot(ctx context.Context, skip func(*Table) bool) ([]*Table, error)
 	// scan calls each with every row of a query. The row is valid only during that call.
 	scan(ctx context.Context, query string, each func(row [][]byte)) error
 	close()
@@ -87,7 +90,7 @@ type session interface {
 // errDenied marks a table that PostgreSQL hides in whole or in part. The session is still usable.
 var errDenied = errors.New("cannot read all rows")
 
-// Options control Read. Both functions are required.
+// Options control Read and TakeSnapshot. Both functions are required.
 type Options struct {
 	// Skip selects the tables not to read.
 	Skip func(*Table) bool
@@ -97,10 +100,6 @@ type Options struct {
 
 // Read reads the committed rows of all tables but Concordat's own. It fails unless it can see every row.
 func Read(ctx context.Context, db devdb.Database, options Options) ([]*Table, error) {
-	connect := connectPostgres
-	if db.MySQL != "" {
-		connect = connectMySQL
-	}
 	s, err := connect(ctx, db)
 	if err != nil {
 		return nil, err
@@ -112,7 +111,61 @@ func Read(ctx context.Context, db devdb.Database, options Options) ([]*Table, er
 		return nil, err
 	}
 	tables = slices.DeleteFunc(tables, options.Skip)
+	return tables, readRows(ctx, s, tables, options)
+}
 
+// Snapshot is the state of a database at one moment, which can be read later. It blocks DDL until Close, but no writes.
+type Snapshot struct {
+	session        session
+	options        Options
+	tables, unread []*Table
+}
+
+// TakeSnapshot captures the state that Read would see now. It reads only the nontransactional tables, which keep no
+// old versions of their rows, so its duration does not depend on the size of the others.
+func TakeSnapshot(ctx context.Context, db devdb.Database, options Options) (*Snapshot, error) {
+	s, err := connect(ctx, db)
+	if err != nil {
+		return nil, err
+	}
+	tables, err := s.snapshot(ctx, options.Skip)
+	if err != nil {
+		s.close()
+		return nil, err
+	}
+
+	var transactional, nontransactional []*Table
+	for _, t := range tables {
+		if t.NontransactionalEngine == "" {
+			transactional = append(transactional, t)
+		} else {
+			nontransactional = append(nontransactional, t)
+		}
+	}
+	if err := readRows(ctx, s, nontransactional, options); err != nil {
+		s.close()
+		return nil, err
+	}
+	return &Snapshot{session: s, options: options, tables: tables, unread: transactional}, nil
+}
+
+// Read returns the tables as they were when the snapshot was taken. Call it at most once.
+func (s *Snapshot) Read(ctx context.Context) ([]*Table, error) {
+	return s.tables, readRows(ctx, s.session, s.unread, s.options)
+}
+
+// Close releases the snapshot's connection and locks.
+func (s *Snapshot) Close() { s.session.close() }
+
+func connect(ctx context.Context, db devdb.Database) (session, error) {
+	if db.MySQL != "" {
+		return connectMySQL(ctx, db)
+	}
+	return connectPostgres(ctx, db)
+}
+
+// readRows computes the checksums of tables.
+func readRows(ctx context.Context, s session, tables []*Table, options Options) error {
 	var denied []error
 	for i, t := range tables {
 		options.Progress(t, i+1, len(tables))
@@ -128,13 +181,13 @@ func Read(ctx context.Context, db devdb.Database, options Options) ([]*Table, er
 		case errors.Is(err, errDenied):
 			denied = append(denied, fmt.Errorf("- %s: %w", t, err))
 		case err != nil:
-			return nil, fmt.Errorf("read table %s: %w", t, err)
+			return fmt.Errorf("read table %s: %w", t, err)
 		}
 	}
 
 	if len(denied) > 0 {
-		return nil, fmt.Errorf("its user cannot see everything. Restart 'concordat dev' with the DSN of a superuser, "+
+		return fmt.Errorf("its user cannot see everything. Restart 'concordat dev' with the DSN of a superuser, "+
 			"or of a role with BYPASSRLS and pg_read_all_data. A table that you --ignore instead is not checked.\n%w", errors.Join(denied...))
 	}
-	return tables, nil
+	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/go-sql-driver/mysql"
@@ -30,8 +31,9 @@ WHERE table_schema = DATABASE() AND extra NOT LIKE '%VIRTUAL%' ORDER BY ordinal_
 )
 
 const (
-	errTableDenied = 1142
-	errNoSuchTable = 1146
+	errTableDenied  = 1142
+	errNoSuchTable  = 1146
+	errTableRebuilt = 1412
 )
 
 type mySQL struct {
@@ -89,6 +91,37 @@ func (m mySQL) list(ctx context.Context) (tables []*Table, _ error) {
 		tables = append(tables, t)
 	})
 	return tables, err
+}
+
+// snapshot tries again if OPTIMIZE TABLE or the like has rebuilt a table before it was locked, because InnoDB cannot
+// read that table in an older snapshot. Locking first would avoid this, but a wait for a lock must not delay the snapshot.
+func (m mySQL) snapshot(ctx context.Context, skip func(*Table) bool) ([]*Table, error) {
+	for {
+		tables, err := m.trySnapshot(ctx, skip)
+		if e, ok := errors.AsType[*mysql.MySQLError](err); !ok || e.Number != errTableRebuilt {
+			return tables, err
+		}
+	}
+}
+
+func (m mySQL) trySnapshot(ctx context.Context, skip func(*Table) bool) ([]*Table, error) {
+	for _, statement := range []string{"SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", "START TRANSACTION WITH CONSISTENT SNAPSHOT"} {
+		if _, err := m.conn.ExecContext(ctx, statement); err != nil {
+			return nil, err
+		}
+	}
+	tables, err := m.list(ctx)
+	if err != nil {
+		return nil, err
+	}
+	tables = slices.DeleteFunc(tables, skip)
+
+	for _, t := range tables { // a read keeps its metadata lock until the transaction ends
+		if _, err := m.conn.ExecContext(ctx, t.query+" LIMIT 1"); err != nil {
+			return nil, fmt.Errorf("lock table %s: %w", t, err)
+		}
+	}
+	return tables, nil
 }
 
 // requireDatabaseWideSelect is needed because information_schema silently omits what the user has no privilege for.

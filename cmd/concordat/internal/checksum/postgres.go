@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -24,10 +25,13 @@ WHERE relkind IN ('r', 'p', 'm') AND relispopulated AND NOT relispartition AND r
 	AND nspname NOT IN ('pg_catalog', 'information_schema', 'concordat')
 ORDER BY nspname, relname`
 
-// sqlPostgresScan runs a query in an implicit transaction, so that no setting stays behind in a pooler. With
-// row_security off, a policy causes an error instead of hiding rows.
-const sqlPostgresScan = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL row_security = off;
-SET LOCAL extra_float_digits = 3; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = %d; %s`
+// sqlPostgresBegin begins the session's only transaction. Its settings are local, so that none stays behind in a pooler.
+// With row_security off, a policy causes an error instead of hiding rows.
+const sqlPostgresBegin = `BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3;
+SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL lock_timeout = %d`
+
+// sqlPostgresUndo releases the locks that were taken since the savepoint, and makes the transaction usable after an error.
+const sqlPostgresUndo = "ROLLBACK TO attempt; RELEASE attempt"
 
 const insufficientPrivilege = "42501"
 
@@ -46,7 +50,13 @@ func connectPostgres(ctx context.Context, db devdb.Database) (session, error) {
 	if err != nil {
 		return nil, pgschema.WithAdvice(err, config)
 	}
-	return postgres{conn}, nil
+
+	p := postgres{conn}
+	if _, err := conn.Exec(ctx, fmt.Sprintf(sqlPostgresBegin, waitLimit.Milliseconds())); err != nil {
+		p.close()
+		return nil, err
+	}
+	return p, nil
 }
 
 func (p postgres) list(ctx context.Context) ([]*Table, error) {
@@ -57,8 +67,32 @@ func (p postgres) list(ctx context.Context) ([]*Table, error) {
 	})
 }
 
+func (p postgres) snapshot(ctx context.Context, skip func(*Table) bool) ([]*Table, error) {
+	if _, err := p.conn.Exec(ctx, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"); err != nil {
+		return nil, err
+	}
+	tables, err := p.list(ctx) // the first query establishes the snapshot
+	if err != nil {
+		return nil, err
+	}
+	tables = slices.DeleteFunc(tables, skip)
+
+	// A table that cannot be locked is read without this protection. A prepared branch may hold an exclusive lock, or
+	// VACUUM FULL may be waiting for one, and that branch rolls back only after the snapshot has been taken.
+	for _, t := range tables {
+		name := pgx.Identifier{t.Schema, t.Name}.Sanitize()
+		if _, err := p.conn.Exec(ctx, "SAVEPOINT attempt; LOCK "+name+" IN ACCESS SHARE MODE NOWAIT; RELEASE attempt"); err == nil {
+			continue
+		}
+		if _, err := p.conn.Exec(ctx, sqlPostgresUndo); err != nil {
+			return nil, err
+		}
+	}
+	return tables, nil
+}
+
 func (p postgres) scan(ctx context.Context, query string, each func([][]byte)) error {
-	results := p.conn.PgConn().Exec(ctx, fmt.Sprintf(sqlPostgresScan, waitLimit.Milliseconds(), query))
+	results := p.conn.PgConn().Exec(ctx, "SAVEPOINT attempt; "+query)
 	for results.NextResult() {
 		rows := results.ResultReader()
 		for rows.NextRow() {
@@ -68,6 +102,9 @@ func (p postgres) scan(ctx context.Context, query string, each func([][]byte)) e
 	}
 
 	err := results.Close()
+	if _, undoErr := p.conn.Exec(ctx, sqlPostgresUndo); undoErr != nil {
+		return cmp.Or(err, undoErr)
+	}
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && e.Code == insufficientPrivilege {
 		return fmt.Errorf("%w: %s", errDenied, e.Message)
 	}

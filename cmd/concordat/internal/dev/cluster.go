@@ -3,6 +3,7 @@ package dev
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 
@@ -46,8 +47,11 @@ func (d *dev) setUpCluster(ctx context.Context) error {
 		return err
 	}
 	status, err := d.operator.Status(ctx, "")
+	if err != nil {
+		return err
+	}
 	d.clusterID = status.GetClusterId()
-	return err
+	return os.WriteFile(filepath.Join(d.Dir, clusterIDFile), []byte(d.clusterID), 0o600)
 }
 
 // startAgents runs the participants inside the node, at its endpoint. It returns once applications can use them.
@@ -81,7 +85,16 @@ func (d *dev) startAgents(ctx context.Context, host *agent.Host, endpoint string
 
 // checkData opens the data of a participant once. The node would retry after any error, but a developer wants to see it.
 func (d *dev) checkData(ctx context.Context, spec agentspec.Spec) error {
+	if d.Command != nil { // nobody watches a CI job
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, startTimeout)
+		defer cancel()
+	}
+
 	rm, err := d.openResource(ctx, spec)
+	if err != nil && ctx.Err() == context.DeadlineExceeded {
+		err = fmt.Errorf("its database is still unavailable after %s, so the command was not started: %v", startTimeout, err)
+	}
 	if err == nil {
 		err = rm.Close()
 	}

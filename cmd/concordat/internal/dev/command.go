@@ -19,7 +19,7 @@ func (d *dev) runCommand(ctx, running context.Context, ready Ready) (err error) 
 	}
 
 	d.settle(ctx) // if the previous start was killed, its branches still hold locks
-	if d.commandStatus, err = command.Run(ctx); err != nil {
+	if d.commandStatus, err = command.RunAsJob(ctx, stopTimeout); err != nil {
 		return fmt.Errorf("the command was not started: %w", err)
 	}
 	d.settle(running)

@@ -159,8 +159,11 @@ func (d *dev) formerParticipants(ctx context.Context, admin schema.Admin, state 
 		case live:
 			return nil, fmt.Errorf("another cluster is using this database as its participant %s, and its agent is connected. Nothing was changed: check the DSN", name)
 		case cluster != "" && !d.TakeOver:
+			if owner := findDirectory(cluster); owner != "" {
+				return nil, fmt.Errorf("the database belongs to the cluster in another data directory. Nothing was changed: check the DSN, or repeat this command with --data-dir %s", owner)
+			}
 			return nil, fmt.Errorf("the database belongs to cluster %s, which is not the one in %s. Nothing was changed: check the DSN. "+
-				"If that cluster's data directory exists, name it with --data-dir; the defaults are ~/.concordat-dev and, with a command, its subdirectories databases-*. "+
+				"If that cluster's data directory exists, name it with --data-dir. "+
 				"If it was deleted, or the database is a copy, repeat this command with --take-over, which rolls back the branches that it left prepared and keeps your tables", cluster, d.Dir)
 		}
 		names = append(names, name)

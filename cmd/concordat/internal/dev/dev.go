@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
@@ -32,9 +33,14 @@ const (
 	electionTimeout = 100 * time.Millisecond
 	// lockTimeout is how long to wait for the data directory. A killed process holds it until its writes complete.
 	lockTimeout = 3 * time.Second
-	// startTimeout bounds the start, once the databases are open.
+	// startTimeout bounds each step of the start. Without a command, the wait for a database has no limit.
 	startTimeout = time.Minute
+	// stopTimeout is how long the processes that a command has left running may take to stop, before they are killed.
+	stopTimeout = 5 * time.Second
 )
+
+// clusterIDFile is the file in a data directory by which findDirectory recognizes it.
+const clusterIDFile = "cluster-id"
 
 var devClient = auth.Client.Named("dev")
 
@@ -129,11 +135,32 @@ func (d *dev) run(ctx context.Context) error {
 	return parts.Wait()
 }
 
+func defaultDirectory() (string, error) {
+	home, err := os.UserHomeDir()
+	return filepath.Join(home, ".concordat-dev"), err
+}
+
+// findDirectory returns the default data directory that holds a cluster, or "" if none does.
+func findDirectory(clusterID string) string {
+	root, err := defaultDirectory()
+	if err != nil {
+		return ""
+	}
+
+	files, _ := fs.Glob(os.DirFS(root), "*/"+clusterIDFile) // the pattern is valid
+	for _, name := range append(files, clusterIDFile) {
+		file := filepath.Join(root, name)
+		if id, err := os.ReadFile(file); err == nil && string(id) == clusterID {
+			return filepath.Dir(file)
+		}
+	}
+	return ""
+}
+
 // lockDirectory creates and locks the data directory.
 func (d *dev) lockDirectory(ctx context.Context) (_ *flock.Flock, err error) {
 	if d.Dir == "" {
-		d.Dir, err = os.UserHomeDir()
-		d.Dir = filepath.Join(d.Dir, ".concordat-dev")
+		d.Dir, err = defaultDirectory()
 		if d.Command != nil {
 			d.Dir = filepath.Join(d.Dir, devdb.DirectoryName(d.databases))
 		}

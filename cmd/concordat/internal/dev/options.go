@@ -17,7 +17,7 @@ import (
 // Options configure Run. Add supplies the participants.
 type Options struct {
 	Dir           string // empty for the default
-	Port          uint16 // the first of three; 0 for those of the last start, or free ones
+	Port          uint16 // the first of three; 0 for free ones, which without a Command are those of the last start if possible
 	OTLP          string // URL of a trace collector, or empty
 	AllowSQL      bool
 	TakeOver      bool

@@ -5,6 +5,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc"
@@ -12,14 +13,21 @@ import (
 
 // listen opens the ports of HTTP, gRPC and the console, which users see, and any free one for Raft.
 func (d *dev) listen() (list []net.Listener, err error) {
-	file, ports := filepath.Join(d.Dir, "ports"), []uint16{d.Port, d.Port + 1, d.Port + 2}
-	if d.Port == 0 {
-		clear(ports)
-		last, _ := os.ReadFile(file) // missing at the first start
-		_, _ = fmt.Sscan(string(last), &ports[0], &ports[1], &ports[2])
+	file := filepath.Join(d.Dir, "ports")
+	last := make([]uint16, 3)
+	text, _ := os.ReadFile(file) // missing at the first start
+	_, _ = fmt.Sscan(string(text), &last[0], &last[1], &last[2])
+
+	ports := last
+	switch {
+	case d.Port != 0:
+		ports = []uint16{d.Port, d.Port + 1, d.Port + 2}
+	case d.Command != nil: // a server that has survived the last command runs old code, and must not reach this node
+		ports = []uint16{0, 0, 0}
 	}
+
 	for _, port := range append(ports, 0) {
-		l, err := d.listenOn(port)
+		l, err := d.listenOn(port, last)
 		if err != nil {
 			return list, err
 		}
@@ -29,7 +37,8 @@ func (d *dev) listen() (list []net.Listener, err error) {
 }
 
 // listenOn opens port. It takes a free one instead if port is 0, or if it is in use and the user has not chosen it.
-func (d *dev) listenOn(port uint16) (net.Listener, error) {
+// That free port is none of avoid.
+func (d *dev) listenOn(port uint16, avoid []uint16) (net.Listener, error) {
 	if port != 0 {
 		address := fmt.Sprint("127.0.0.1:", port)
 		if d.Port != 0 {
@@ -46,6 +55,9 @@ func (d *dev) listenOn(port uint16) (net.Listener, error) {
 		return nil, err
 	}
 	defer reservation.Close()
+	if slices.Contains(avoid, uint16(free)) {
+		return d.listenOn(0, avoid)
+	}
 	return rpc.Listen("--port", fmt.Sprint("127.0.0.1:", free))
 }
 

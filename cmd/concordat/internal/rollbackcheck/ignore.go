@@ -4,6 +4,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/checksum"
 )
@@ -16,7 +17,7 @@ type ignorePattern struct {
 	participant string // empty for any
 	table       *regexp.Regexp
 	hasSchema   bool
-	used        bool
+	used        atomic.Bool
 }
 
 func parseIgnores(texts []string) (list ignoreList) {
@@ -42,7 +43,8 @@ func (l ignoreList) match(participant string, t *checksum.Table) (ignored bool) 
 
 		inDatabase := p.participant == "" || p.participant == participant
 		if inDatabase && slices.ContainsFunc(names, p.table.MatchString) {
-			p.used, ignored = true, true
+			p.used.Store(true)
+			ignored = true
 		}
 	}
 	return ignored
@@ -50,7 +52,7 @@ func (l ignoreList) match(participant string, t *checksum.Table) (ignored bool) 
 
 func (l ignoreList) unused() (texts []string) {
 	for _, p := range l {
-		if !p.used {
+		if !p.used.Load() {
 			texts = append(texts, p.text)
 		}
 	}

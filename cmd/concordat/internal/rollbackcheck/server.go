@@ -1,5 +1,6 @@
 // Package rollbackcheck finds the writes of an application that escape its transactions. It makes every transaction
-// roll back while a command exercises the application, and compares the tables before and after.
+// roll back while a command exercises the application, and compares the tables with their earlier state at each commit
+// request and at the end.
 //
 // Server runs inside 'concordat dev', which has the databases' credentials, and Run in the process that starts the
 // command. A check lasts as long as the stream between them, so commits resume however that process ends.
@@ -13,7 +14,10 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/checksum"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
@@ -24,7 +28,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-const progressInterval = time.Second
+const (
+	progressInterval = time.Second
+	maxReports       = 1000 // the limit of ListReports
+)
 
 // Server implements node.DevService.
 type Server struct {
@@ -32,9 +39,8 @@ type Server struct {
 	Cluster   *client.Client // an operator's client of the node that this Server runs in
 	Databases []devdb.Database
 
-	// mu guards recorder. A Submit shares it until it returns, so none is in progress when a check begins.
-	mu       sync.RWMutex
-	recorder *recorder // nil unless a check is running
+	running atomic.Pointer[check] // nil unless a check is running
+	submits sync.RWMutex          // each Submit shares it until it returns
 }
 
 // CheckRollback runs one check.
@@ -44,7 +50,10 @@ func (s *Server) CheckRollback(stream pb.Dev_CheckRollbackServer) error {
 		return err
 	}
 
-	c := &check{Server: s, stream: stream, ignore: parseIgnores(req.GetIgnore()), wait: req.GetWait().AsDuration()}
+	c := &check{
+		Server: s, stream: stream, ignore: parseIgnores(req.GetIgnore()), wait: req.GetWait().AsDuration(), expected: max(req.GetTransactions(), 1),
+		snapshotSlots: semaphore.NewWeighted(maxSnapshots),
+	}
 	result, err := c.run(stream.Context())
 	if err != nil {
 		return rpc.Errorf(rpc.ReasonConflictingState, "%v", err)
@@ -55,13 +64,21 @@ func (s *Server) CheckRollback(stream pb.Dev_CheckRollbackServer) error {
 // check is one call of CheckRollback.
 type check struct {
 	*Server
-	stream pb.Dev_CheckRollbackServer
-	ignore ignoreList
-	wait   time.Duration
+	stream   pb.Dev_CheckRollbackServer
+	ignore   ignoreList
+	wait     time.Duration
+	expected uint32 // the number of transactions
+
+	before        []reading // set before the recorder counts
+	recorder      recorder
+	snapshotSlots *semaphore.Weighted
+
+	sending      sync.Mutex // guards lastProgress and stream.Send while snapshots are being read
+	lastProgress time.Time
 }
 
 func (c *check) run(ctx context.Context) (*pb.RollbackCheck, error) {
-	transactions, err := c.rejectCommits()
+	err := c.rejectCommits(c)
 	if err != nil {
 		return nil, err
 	}
@@ -71,40 +88,97 @@ func (c *check) run(ctx context.Context) (*pb.RollbackCheck, error) {
 	if err := settle.Submitted(ctx, c.Cluster); err != nil {
 		return nil, fmt.Errorf("wait for earlier transactions: %w; see 'concordat tx explain'", err)
 	}
-	before, err := c.read(ctx)
-	if err != nil {
+	if c.before, err = c.read(ctx); err != nil {
 		return nil, err
 	}
-	if !slices.ContainsFunc(before, func(r reading) bool { return len(r.tables) > 0 }) {
+	if !slices.ContainsFunc(c.before, func(r reading) bool { return len(r.tables) > 0 }) {
 		return nil, errors.New("there is no table to check: give 'concordat dev' your databases with --postgres or --mysql, run your migrations, and do not --ignore every table")
 	}
 
-	// Only the transactions between the two readings count, because the writes of any other could go unnoticed.
-	transactions.reset()
+	leftovers, err := c.unfinished(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	c.recorder.setCounting(true)
 	if err := c.awaitCommand(); err != nil {
 		return nil, err
 	}
-	if err := c.awaitQuiet(ctx, transactions); err != nil {
+	if err := c.awaitRollbacks(ctx); err != nil { // their locks may have blocked background work
 		return nil, err
 	}
-	result := transactions.summarize(devdb.Participants(c.Databases))
+	if err := retry.Sleep(ctx, c.wait); err != nil {
+		return nil, err
+	}
+	unfinished, err := c.unfinished(ctx)
+	if err != nil {
+		return nil, err
+	}
+	c.recorder.setCounting(false)
 
+	if err := c.awaitRollbacks(ctx); err != nil { // of the background work's transactions
+		return nil, err
+	}
 	after, err := c.read(ctx)
 	if err != nil {
 		return nil, err
 	}
+	isLeftover := func(id string) bool { return slices.Contains(leftovers, id) }
+	return c.summarize(after, slices.DeleteFunc(unfinished, isLeftover)), nil
+}
+
+func (c *check) summarize(after []reading, unfinished []string) *pb.RollbackCheck {
+	result := &pb.RollbackCheck{ExpectedTransactions: c.expected, UnusedIgnores: c.ignore.unused()}
 	for i := range after {
 		result.Databases = append(result.Databases, after[i].summarize())
-		result.Changes = append(result.Changes, compare(before[i], after[i])...)
+		result.Changes = append(result.Changes, compare(c.before[i], after[i])...)
 	}
-	result.UnusedIgnores = c.ignore.unused()
-	result.Passed = len(result.RolledBack) > 0 && len(result.Changes) == 0 && len(result.Unchecked) == 0
-	return result, nil
+
+	commits, failures := c.recorder.counted()
+	for _, commit := range commits {
+		addRolledBack(result, commit)
+	}
+	for _, failure := range failures {
+		addFailed(result, failure.GetId(), failure.GetReport().GetName())
+	}
+	for _, id := range unfinished {
+		addFailed(result, id, "")
+	}
+
+	setVerdict(result)
+	return result
+}
+
+// unfinished returns the ids of the transactions that have prepared a branch, but whose callers have sent nothing,
+// because they have crashed or are still running.
+func (c *check) unfinished(ctx context.Context) (ids []string, _ error) {
+	listOnly := func(id string) bool {
+		ids = append(ids, id)
+		return false
+	}
+	if err := settle.Prepared(ctx, c.Cluster, devdb.Participants(c.Databases), listOnly); err != nil {
+		return nil, fmt.Errorf("list the prepared branches: %w; see 'concordat doctor'", err)
+	}
+
+	// After its timeout, such a transaction has no branch any more.
+	reports, err := c.Cluster.ListReports(ctx, &pb.ListReportsRequest{Failed: true, Limit: maxReports})
+	if err != nil {
+		return nil, fmt.Errorf("list the abandoned transactions: %w", err)
+	}
+	for _, tx := range reports.GetTransactions() {
+		if tx.GetReport().GetFailure() == pb.Report_ABANDONED {
+			ids = append(ids, tx.GetId())
+		}
+	}
+	return slices.DeleteFunc(ids, c.recorder.hasEnded), nil
 }
 
 // awaitCommand lets the client run its command, and returns when that has ended.
 func (c *check) awaitCommand() error {
-	if err := c.stream.Send(&pb.CheckRollbackEvent{Event: &pb.CheckRollbackEvent_Ready{Ready: true}}); err != nil {
+	c.sending.Lock()
+	err := c.stream.Send(&pb.CheckRollbackEvent{Event: &pb.CheckRollbackEvent_Ready{Ready: true}})
+	c.sending.Unlock()
+	if err != nil {
 		return err
 	}
 	if _, err := c.stream.Recv(); err != io.EOF {
@@ -113,49 +187,58 @@ func (c *check) awaitCommand() error {
 	return nil
 }
 
-// awaitQuiet waits for the rollbacks, and then for background work, which may have been blocked by their locks.
-func (c *check) awaitQuiet(ctx context.Context, transactions *recorder) error {
-	awaitRollbacks := func() error {
-		if err := settle.Prepared(ctx, c.Cluster, devdb.Participants(c.Databases), transactions.rejectedSoFar()); err != nil {
-			return fmt.Errorf("wait for the rollbacks: %w; see 'concordat doctor'", err)
-		}
-		return nil
+// awaitRollbacks waits until the transactions that have tried to commit are rolled back, and their snapshots are read.
+// It ignores later transactions, so that it ends even under load.
+func (c *check) awaitRollbacks(ctx context.Context) error {
+	commits, _ := c.recorder.counted()
+	for _, commit := range commits {
+		<-commit.rejected // an earlier Release would look as if the caller had given up
 	}
 
-	if err := awaitRollbacks(); err != nil {
-		return err
+	isRejected := func(id string) bool { return hasID(commits, id) }
+	if err := settle.Prepared(ctx, c.Cluster, devdb.Participants(c.Databases), isRejected); err != nil {
+		return fmt.Errorf("wait for the rollbacks: %w; see 'concordat doctor'", err)
 	}
-	if err := retry.Sleep(ctx, c.wait); err != nil {
-		return err
+
+	for _, commit := range commits {
+		<-commit.compared
 	}
-	return awaitRollbacks() // of the background work's transactions
+	return nil
 }
 
 // read returns a reading of each database.
 func (c *check) read(ctx context.Context) (readings []reading, err error) {
-	lastProgress := time.Now()
 	for _, db := range c.Databases {
 		r := reading{Database: db}
-		skip := func(t *checksum.Table) bool {
-			ignored := c.ignore.match(db.Participant, t)
-			if ignored {
-				r.ignored = append(r.ignored, t.String())
-			}
-			return ignored
-		}
-		progress := func(t *checksum.Table, position, total int) {
-			if time.Since(lastProgress) < progressInterval {
-				return
-			}
-			lastProgress = time.Now()
-			line := fmt.Sprintf("Reading %s, table %d of %d (%s): %d rows so far", db.Participant, position, total, t, t.Rows)
-			_ = c.stream.Send(&pb.CheckRollbackEvent{Event: &pb.CheckRollbackEvent_Progress{Progress: line}}) // a broken stream ends ctx
-		}
-
-		if r.tables, err = checksum.Read(ctx, db, checksum.Options{Skip: skip, Progress: progress}); err != nil {
+		if r.tables, err = checksum.Read(ctx, db, c.optionsFor(&r)); err != nil {
 			return nil, fmt.Errorf("cannot check the database %s: %w", db.Participant, err)
 		}
 		readings = append(readings, r)
 	}
 	return readings, nil
+}
+
+// optionsFor returns options that list the ignored tables in r, and send the progress to the client.
+func (c *check) optionsFor(r *reading) checksum.Options {
+	skip := func(t *checksum.Table) bool {
+		ignored := c.ignore.match(r.Participant, t)
+		if ignored {
+			r.ignored = append(r.ignored, t.String())
+		}
+		return ignored
+	}
+
+	started := time.Now()
+	progress := func(t *checksum.Table, position, total int) {
+		c.sending.Lock()
+		defer c.sending.Unlock()
+		if min(time.Since(started), time.Since(c.lastProgress)) < progressInterval {
+			return
+		}
+
+		c.lastProgress = time.Now()
+		line := fmt.Sprintf("Reading %s, table %d of %d (%s): %d rows so far", r.Participant, position, total, t, t.Rows)
+		_ = c.stream.Send(&pb.CheckRollbackEvent{Event: &pb.CheckRollbackEvent_Progress{Progress: line}}) // a broken stream ends the check
+	}
+	return checksum.Options{Skip: skip, Progress: progress}
 }

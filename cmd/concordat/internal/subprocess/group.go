@@ -52,7 +52,7 @@ type processGroup struct {
 }
 
 func newProcessGroup() (g processGroup, err error) {
-	g.leader = exec.Command("sh", "-c", `trap '' TERM HUP; read -r member; read -r _; kill -s KILL -- "-$member"; kill -s KILL 0`)
+	g.leader = exec.Command("sh", "-c", `trap '' TERM HUP INT QUIT; read -r member; read -r _; kill -s KILL -- "-$member"; kill -s KILL 0`)
 	g.leader.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if g.pipe, err = g.leader.StdinPipe(); err != nil {
 		return g, err
@@ -67,10 +67,14 @@ func (g processGroup) follow(member *exec.Cmd) {
 	fmt.Fprintln(g.pipe, member.Process.Pid) // it fails only if the member has killed its whole group
 }
 
-func (g processGroup) signal(member *exec.Cmd, signal syscall.Signal) {
+// signal reports whether any process has received the signal.
+func (g processGroup) signal(member *exec.Cmd, signal syscall.Signal) (received bool) {
 	for _, id := range []int{member.Process.Pid, g.id()} {
-		_ = syscall.Kill(-id, signal) // the first group usually does not exist
+		if syscall.Kill(-id, signal) == nil { // the first group usually does not exist
+			received = true
+		}
 	}
+	return received
 }
 
 // disband ends only the leader, so that a command may leave processes running on purpose.

@@ -1,5 +1,6 @@
 // Package subprocess runs a user's command. Run keeps it in the foreground, as a shell would, so that a debugger or a
 // test runner can use the terminal. RunInGroup isolates it, so that it can be ended with all its children.
+// RunAsJob does both, at the price of job control.
 package subprocess
 
 import (
@@ -9,8 +10,6 @@ import (
 	"os/exec"
 	"os/signal"
 	"syscall"
-
-	"golang.org/x/sys/unix"
 )
 
 // Command is a program with its environment.
@@ -45,20 +44,12 @@ func (c Command) Run(ctx context.Context) (status int, _ error) {
 	if err := cmd.Run(); cmd.ProcessState == nil {
 		return 0, err
 	}
-	if wait := cmd.ProcessState.Sys().(syscall.WaitStatus); wait.Signaled() {
-		return 128 + int(wait.Signal()), nil
-	}
-	return cmd.ProcessState.ExitCode(), nil
+	return exitStatus(cmd), nil
 }
 
-// inForeground reports whether this process group receives the signals of a terminal.
-func inForeground() bool {
-	terminal, err := os.Open("/dev/tty")
-	if err != nil {
-		return false
+func exitStatus(cmd *exec.Cmd) int {
+	if wait := cmd.ProcessState.Sys().(syscall.WaitStatus); wait.Signaled() {
+		return 128 + int(wait.Signal())
 	}
-	defer terminal.Close()
-
-	group, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPGRP)
-	return err == nil && group == syscall.Getpgrp()
+	return cmd.ProcessState.ExitCode()
 }

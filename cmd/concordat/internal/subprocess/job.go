@@ -1,0 +1,159 @@
+package subprocess
+
+import (
+	"context"
+	"os"
+	"os/exec"
+	"os/signal"
+	"syscall"
+	"time"
+)
+
+const (
+	// signalDelay bounds the wait for a signal that should take effect at once.
+	signalDelay  = time.Second
+	pollInterval = 10 * time.Millisecond
+)
+
+// RunAsJob is like Run, but leaves no process behind. The command runs in its own process group, like a job of a shell.
+// When the command has ended, the rest of the group gets SIGTERM, and SIGKILL after grace. The group is also killed if
+// this process dies while the command runs.
+func (c Command) RunAsJob(ctx context.Context, grace time.Duration) (status int, _ error) {
+	interrupts := make(chan os.Signal, 1)
+	signal.Notify(interrupts, os.Interrupt)
+	defer signal.Stop(interrupts)
+
+	group, err := newProcessGroup()
+	if err != nil {
+		return 0, err
+	}
+	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
+	cmd.Env = append(os.Environ(), c.Env...)
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = c.Stdin, c.Stdout, c.Stderr
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pgid: group.id()}
+
+	// In a pipeline, a pager may need the terminal. The command then gets the terminal only once it tries to use it.
+	j := &job{group: group, cmd: cmd, wantsTerminal: isTerminal(c.Stdin) && isTerminal(c.Stdout)}
+	cmd.Cancel = func() error {
+		signal.Stop(interrupts) // waits for the delivery of the signal that has ended ctx
+		if len(interrupts) > 0 {
+			j.signal(syscall.SIGINT)
+		} else {
+			j.signal(syscall.SIGTERM)
+		}
+		return nil
+	}
+
+	j.lendTerminal()
+	err = cmd.Start()
+	signal.Ignore(syscall.SIGTTOU) // lets this process use the terminal from the background; the command must not inherit that
+	if err != nil {
+		group.disband()
+		j.reclaimTerminal()
+		return 0, err
+	}
+	j.wait()
+
+	// Ctrl-C has then reached only the job, but must also stop the script that has started this process.
+	killedByCtrlC := j.hasTerminal && ctx.Err() == nil && cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() == syscall.SIGINT
+	j.endRemainingProcesses(grace)
+	j.reclaimTerminal()
+	if killedByCtrlC {
+		_ = syscall.Kill(0, syscall.SIGINT)
+	}
+	return exitStatus(cmd), nil
+}
+
+// job is a command in a process group. Only the terminal's foreground group may read from it and receives its signals.
+type job struct {
+	group                      processGroup
+	cmd                        *exec.Cmd
+	wantsTerminal, hasTerminal bool
+}
+
+// wait returns when the command has ended, and the group's leader is gone. The terminal stops a whole group at a time,
+// so the leader shows when the job stops.
+func (j *job) wait() {
+	j.group.follow(j.cmd)
+
+	leaderEnded := make(chan struct{})
+	go func() {
+		defer close(leaderEnded)
+		for {
+			var status syscall.WaitStatus
+			switch _, err := syscall.Wait4(j.group.id(), &status, syscall.WUNTRACED, nil); {
+			case err == syscall.EINTR:
+			case err != nil || status.Exited() || status.Signaled():
+				return
+			case status.Stopped() && status.StopSignal() != syscall.SIGSTOP:
+				j.handleStop(status.StopSignal())
+			}
+		}
+	}()
+
+	_ = j.cmd.Wait() // ProcessState has the result
+	j.group.disband()
+	<-leaderEnded
+}
+
+// handleStop continues a job that has stopped because it needs the terminal. After Ctrl-Z, or if this process is in the
+// background itself, it first passes the stop on to the user's shell.
+func (j *job) handleStop(cause syscall.Signal) {
+	needsTerminal := cause != syscall.SIGTSTP
+	j.wantsTerminal = j.wantsTerminal || needsTerminal
+	if !needsTerminal || !inForeground() {
+		suspend()
+	}
+
+	j.lendTerminal()
+	j.group.signal(j.cmd, syscall.SIGCONT)
+}
+
+// suspend stops the group of this process until the shell continues it.
+func suspend() {
+	continued := make(chan os.Signal, 1)
+	signal.Notify(continued, syscall.SIGCONT)
+	defer signal.Stop(continued)
+
+	_ = syscall.Kill(0, syscall.SIGTSTP)
+	select {
+	case <-continued:
+	case <-time.After(signalDelay): // the kernel discards SIGTSTP if no shell could continue the group
+	}
+}
+
+// signal also reaches the processes that are stopped.
+func (j *job) signal(signal syscall.Signal) {
+	j.group.signal(j.cmd, signal)
+	j.group.signal(j.cmd, syscall.SIGCONT)
+}
+
+func (j *job) endRemainingProcesses(grace time.Duration) {
+	j.signal(syscall.SIGTERM)
+	if !j.endsWithin(grace) {
+		j.signal(syscall.SIGKILL)
+		j.endsWithin(signalDelay) // a zombie stays in its group, and some containers never reap one
+	}
+}
+
+func (j *job) endsWithin(limit time.Duration) bool {
+	for start := time.Now(); j.group.signal(j.cmd, 0); time.Sleep(pollInterval) {
+		if time.Since(start) > limit {
+			return false
+		}
+	}
+	return true
+}
+
+func (j *job) lendTerminal() {
+	if j.wantsTerminal && inForeground() {
+		setForegroundGroup(j.group.id())
+	}
+	j.hasTerminal = foregroundGroup() == j.group.id()
+}
+
+func (j *job) reclaimTerminal() {
+	if j.hasTerminal {
+		setForegroundGroup(syscall.Getpgrp())
+	}
+}
