@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -45,9 +46,14 @@ func followTutorial(t *testing.T, language, start string, install []string) {
 
 	// Apart from the installation, only the directory and the addresses differ from the pages.
 	pages := []string{"docs/start/setup.md", "docs/start/" + language + ".md"}
+	host := cluster.Network(t) + "1"
 	blocks := document.Blocks(t, Root(), append([]string{
-		"/tmp/", dir + "/", "127.0.0.1", cluster.Network(t) + "1", "concordat dev", "concordat dev --port 0",
+		"/tmp/", dir + "/", "127.0.0.1", host, "concordat dev --", "concordat dev --port 0 --",
 	}, install...), pages...)
+	if language == "python" { // the guide's caller needs a running service, so it comes just before the cleanup
+		caller := document.Blocks(t, Root(), []string{"127.0.0.1", host}, "docs/guides/testing.md: Checking a service without its caller")
+		blocks = slices.Insert(blocks, len(blocks)-1, caller...)
+	}
 	for _, page := range pages {
 		text, err := os.ReadFile(filepath.Join(Root(), page))
 		must(t, err)
@@ -63,7 +69,7 @@ func followTutorial(t *testing.T, language, start string, install []string) {
 	crashed := false
 	for _, b := range blocks {
 		if !strings.Contains(strings.ToLower(b.Commands), "crash=") {
-			if terminal.Run(b, nil); strings.Contains(b.Commands, "concordat dev") {
+			if terminal.Run(b, nil); strings.Contains(b.Commands, "concordat dev --") {
 				c = signIn(t, terminal.Output())
 				c.shows("participants", "[{{payments active true}} {{seats active true}}]", &[]struct {
 					Info struct {
@@ -93,6 +99,9 @@ func followTutorial(t *testing.T, language, start string, install []string) {
 			}
 		}{})
 		crashed = true
+	}
+	if !strings.Contains(terminal.Output(), "PASSED: ") {
+		t.Error("the tutorial does not run check-rollback")
 	}
 	if !crashed {
 		t.Error("the tutorial kills no caller")

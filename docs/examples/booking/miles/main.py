@@ -44,7 +44,7 @@ def get_session():
 
 
 app = FastAPI()
-app.add_middleware(concordat.asgi.Middleware, service_name="miles", incoming="accept")
+app.add_middleware(concordat.asgi.Middleware, service_name="miles", incoming="require")
 
 
 @app.post("/debits", status_code=201)

@@ -87,7 +87,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	service, err := concordat.NewService(concordat.ServiceConfig{Name: "seats", Default: concordat.Route{Incoming: concordat.Accept}})
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "seats", Default: concordat.Route{Incoming: concordat.Require}})
 	if err != nil {
 		log.Fatal(err)
 	}
