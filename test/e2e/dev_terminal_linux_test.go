@@ -59,7 +59,9 @@ func TestDevCommandUsesTheTerminal(t *testing.T) {
 	t.Parallel()
 	const ctrlC, ctrlD, ctrlZ = "\x03", "\x04", "\x1a"
 	press := openShell(t, "HOME="+t.TempDir(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"), "LC_ALL=C", "PS1=status $?>",
-		`ECHO=echo ready; while read line; do echo "got $line"; done`, "SLEEP=echo ready; exec sleep 600")
+		`ECHO=echo ready; while read line; do echo "got $line"; done`, "SLEEP=echo ready; exec sleep 600",
+		`HANDLE=trap "exit 2" INT; echo ready; while :; do sleep 0.1; done`,
+		`SURVIVE=trap "echo survived" INT; echo ready; while :; do sleep 0.1; done`)
 	press("", "status 0>")
 	press("set -o pipefail\n", "status 0>")
 
@@ -84,4 +86,13 @@ func TestDevCommandUsesTheTerminal(t *testing.T) {
 	t.Log("Ctrl-C reaches that script too")
 	press(`sh -c 'trap "exit 9" INT; concordat dev -- sh -c "$SLEEP"'`+"\n", "ready")
 	press(ctrlC, "status 9>")
+
+	t.Log("it does so even if the command handles the signal")
+	press(`sh -c 'trap "exit 9" INT; concordat dev -- sh -c "$HANDLE"'`+"\n", "ready")
+	press(ctrlC, "status 9>")
+
+	t.Log("Ctrl-C reaches a command that has left the group, and the second one kills it")
+	press(`concordat dev -- timeout 600 sh -c "$SURVIVE"`+"\n", "ready")
+	press(ctrlC, "survived")
+	press(ctrlC, "status 137>")
 }

@@ -17,7 +17,7 @@ const (
 
 // RunAsJob is like Run, but leaves no process behind. The command runs in its own process group, like a job of a shell.
 // When the command has ended, the rest of the group gets SIGTERM, and SIGKILL after grace. The group is also killed if
-// this process dies while the command runs.
+// this process dies while the command runs, and at the second Ctrl-C.
 func (c Command) RunAsJob(ctx context.Context, grace time.Duration) (status int, _ error) {
 	interrupts := make(chan os.Signal, 1)
 	signal.Notify(interrupts, os.Interrupt)
@@ -44,21 +44,32 @@ func (c Command) RunAsJob(ctx context.Context, grace time.Duration) (status int,
 		return nil
 	}
 
+	started := make(chan struct{})
+	stopWatching, err := group.watchInterrupts(func() {
+		<-started
+		j.handleInterrupt(ctx)
+	})
+	if err != nil {
+		group.disband()
+		return 0, err
+	}
+
 	j.lendTerminal()
 	err = cmd.Start()
+	close(started)
 	signal.Ignore(syscall.SIGTTOU) // lets this process use the terminal from the background; the command must not inherit that
 	if err != nil {
+		stopWatching()
 		group.disband()
 		j.reclaimTerminal()
 		return 0, err
 	}
-	j.wait()
-
-	// Ctrl-C has then reached only the job, but must also stop the script that has started this process.
-	killedByCtrlC := j.hasTerminal && ctx.Err() == nil && cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() == syscall.SIGINT
+	j.wait(stopWatching)
 	j.endRemainingProcesses(grace)
 	j.reclaimTerminal()
-	if killedByCtrlC {
+
+	// Ctrl-C has reached only the job, but must also stop the script that has started this process.
+	if j.interrupted && ctx.Err() == nil {
 		_ = syscall.Kill(0, syscall.SIGINT)
 	}
 	return exitStatus(cmd), nil
@@ -69,11 +80,29 @@ type job struct {
 	group                      processGroup
 	cmd                        *exec.Cmd
 	wantsTerminal, hasTerminal bool
+	interrupted                bool // the group has received SIGINT while it had the terminal
+}
+
+// handleInterrupt passes the first Ctrl-C on to a command that has left the group, as timeout(1) does. The second
+// Ctrl-C kills the job.
+func (j *job) handleInterrupt(ctx context.Context) {
+	if j.cmd.Process == nil || foregroundGroup() != j.group.id() {
+		return
+	}
+
+	switch ownGroup := -j.cmd.Process.Pid; {
+	case j.interrupted:
+		j.signal(syscall.SIGKILL)
+	case ctx.Err() == nil: // otherwise this process has signalled both groups
+		_ = syscall.Kill(ownGroup, syscall.SIGINT) // that group usually does not exist
+		_ = syscall.Kill(ownGroup, syscall.SIGCONT)
+	}
+	j.interrupted = true
 }
 
 // wait returns when the command has ended, and the group's leader is gone. The terminal stops a whole group at a time,
 // so the leader shows when the job stops.
-func (j *job) wait() {
+func (j *job) wait(stopWatching func()) {
 	j.group.follow(j.cmd)
 
 	leaderEnded := make(chan struct{})
@@ -92,6 +121,7 @@ func (j *job) wait() {
 	}()
 
 	_ = j.cmd.Wait() // ProcessState has the result
+	stopWatching()
 	j.group.disband()
 	<-leaderEnded
 }
