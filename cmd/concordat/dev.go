@@ -31,6 +31,7 @@ variables set, ends the processes that remain in COMMAND's process group, settle
 transactions that are still prepared, and exits with COMMAND's status. It fails if a
 database stays unreachable for a minute. By default it uses new ports and a separate data
 directory for each set of databases, so instances on different databases can run in parallel.
+COMMAND gets a new signing key, unless CONCORDAT_SIGNING_KEYS is already set.
 See docs/guides/testing.md.
 
 The data directory keeps the log, the certificates and the signing key, so a restart
@@ -81,6 +82,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 				return nil, err
 			}
 			d.Command = &subprocess.Command{Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: a.stderr}
+			d.CommandSigningKeys = a.env(config.SigningKeysVariable)
 			if !flags.Changed("port") {
 				d.Port = 0
 			}

@@ -137,8 +137,13 @@ func changeText(c *pb.TableChange) string {
 
 const (
 	limitsOfAPass = `
-The check cannot see code that runs only after a successful commit, jobs that start too early to
-find the request's rows or later than --wait, or changes to messages, files and caches.`
+The check cannot see code that runs only after a successful commit, jobs that start too early to find the
+request's rows, jobs and transactions that end later than --wait, or changes to messages, files and caches.`
+
+	causesOfSharedID = `
+Two transactions seem to share the idempotency key %s: the attempts overlapped or had different
+names. Only one of them could commit. If one calls the other, the context was lost on another thread
+or in a client that is not wrapped. Only if they are meant to be independent, give each its own key.`
 
 	causesOfSurplus = `
 The context was probably lost, so that a second transaction began: the check saw %d transactions,
@@ -200,6 +205,7 @@ func addCauses(t *text, r *pb.RollbackCheck) {
 	case len(r.GetFailed()) > 0:
 		t.line(adviceForFailed)
 	}
+	t.lines(causesOfSharedID, r.GetSharedIds()...)
 
 	for _, tx := range withoutSnapshot(r) {
 		t.line("\nThe tables were not checked at the commit request of transaction %s: %s.", dash(tx.GetId()), tx.GetSnapshotError())
@@ -256,6 +262,7 @@ func verdictText(r *pb.RollbackCheck) string {
 	incomplete := len(r.GetFailed()) + len(withoutSnapshot(r))
 	return fmt.Sprintf("%s: %s, %s changed", verdict, rolledBack, counted(len(r.GetChanges()), "table")) +
 		when(incomplete > 0, ", "+counted(incomplete, "transaction")+" not checked to the end") +
+		when(len(r.GetSharedIds()) > 0, ", "+counted(len(r.GetSharedIds()), "idempotency key")+" shared") +
 		when(len(r.GetUnchecked()) > 0, ", "+counted(len(r.GetUnchecked()), "database")+" not checked")
 }
 

@@ -57,15 +57,13 @@ func (d Directory) CurlFile() string { return d.path("curlrc") }
 func (d Directory) SigningKeysFile() string { return d.path("signing-keys") }
 
 // SigningKeys returns the keys with which applications sign the headers of interactive transactions. The first call
-// creates one of 256 random bits. Nodes and agents do not use them.
+// creates one. Nodes and agents do not use them.
 func (d Directory) SigningKeys() (string, error) {
 	err := d.locked(func() error {
 		if exists(d.SigningKeysFile()) {
 			return nil
 		}
-		key := make([]byte, 32)
-		rand.Read(key)
-		return writeFile(d.SigningKeysFile(), []byte(hex.EncodeToString(key)+"\n"))
+		return writeFile(d.SigningKeysFile(), []byte(NewSigningKey()+"\n"))
 	})
 	if err != nil {
 		return "", err
@@ -73,6 +71,13 @@ func (d Directory) SigningKeys() (string, error) {
 
 	keys, err := os.ReadFile(d.SigningKeysFile())
 	return strings.TrimSpace(string(keys)), err
+}
+
+// NewSigningKey returns a key of 256 random bits.
+func NewSigningKey() string {
+	key := make([]byte, 32)
+	rand.Read(key)
+	return hex.EncodeToString(key)
 }
 
 // HasCA reports whether the directory holds a CA.

@@ -269,8 +269,10 @@ type RollbackCheck struct {
 	Inconclusive bool `protobuf:"varint,9,opt,name=inconclusive,proto3" json:"inconclusive,omitempty"`
 	// The value of --transactions.
 	ExpectedTransactions uint32 `protobuf:"varint,10,opt,name=expected_transactions,json=expectedTransactions,proto3" json:"expected_transactions,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The idempotency keys whose attempts overlapped or had different names, and so may be separate transactions.
+	SharedIds     []string `protobuf:"bytes,11,rep,name=shared_ids,json=sharedIds,proto3" json:"shared_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RollbackCheck) Reset() {
@@ -371,6 +373,13 @@ func (x *RollbackCheck) GetExpectedTransactions() uint32 {
 		return x.ExpectedTransactions
 	}
 	return 0
+}
+
+func (x *RollbackCheck) GetSharedIds() []string {
+	if x != nil {
+		return x.SharedIds
+	}
+	return nil
 }
 
 // A database whose tables were compared.
@@ -644,7 +653,7 @@ const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\bprogress\x18\x01 \x01(\tH\x00R\bprogress\x12\x16\n" +
 	"\x05ready\x18\x02 \x01(\bH\x00R\x05ready\x125\n" +
 	"\x06result\x18\x03 \x01(\v2\x1b.concordat.v1.RollbackCheckH\x00R\x06resultB\a\n" +
-	"\x05event\"\xdb\x03\n" +
+	"\x05event\"\xfa\x03\n" +
 	"\rRollbackCheck\x12\x16\n" +
 	"\x06passed\x18\x01 \x01(\bR\x06passed\x12%\n" +
 	"\x0ecommand_status\x18\x02 \x01(\rR\rcommandStatus\x12;\n" +
@@ -657,7 +666,9 @@ const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\x0eunused_ignores\x18\b \x03(\tR\runusedIgnores\x12\"\n" +
 	"\finconclusive\x18\t \x01(\bR\finconclusive\x123\n" +
 	"\x15expected_transactions\x18\n" +
-	" \x01(\rR\x14expectedTransactions\"\x93\x01\n" +
+	" \x01(\rR\x14expectedTransactions\x12\x1d\n" +
+	"\n" +
+	"shared_ids\x18\v \x03(\tR\tsharedIds\"\x93\x01\n" +
 	"\x0fCheckedDatabase\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +

@@ -190,6 +190,10 @@ func checkCountsTransactions(t *testing.T, d *dev, s shop) {
 		t.Errorf("the flag must come last:\n%s", out)
 	}
 
+	t.Log("both transactions have the same name and idempotency key")
+	out = d.check(1, withVariable("ID=order-0", s.leaky("second-transaction", insert)))
+	expectAll(t, out, "share the idempotency key order-0", "INCONCLUSIVE")
+
 	t.Log("the number is exact")
 	d.check(0, inOrder(correct, correct), "--transactions", "2")
 	expectAll(t, d.check(1, correct, "--transactions", "2"), "only 1 of 2", "INCONCLUSIVE")

@@ -194,6 +194,25 @@ func TestDevLeavesNoProcessBehind(t *testing.T) {
 	}
 }
 
+func TestDevGivesEachCommandANewSigningKey(t *testing.T) {
+	t.Parallel()
+	home := t.TempDir()
+	keyOfCommand := func(configured string) string {
+		cmd := exec.CommandContext(t.Context(), cluster.Program("concordat"), "dev", "--", "printenv", "CONCORDAT_SIGNING_KEYS")
+		cmd.Env = append(os.Environ(), "HOME="+home, "CONCORDAT_SIGNING_KEYS="+configured)
+		out, err := cmd.Output()
+		must(t, err)
+		return strings.TrimSpace(string(out))
+	}
+
+	if first, second := keyOfCommand(""), keyOfCommand(""); first == second {
+		t.Errorf("two commands have the key %q", first)
+	}
+	if got := keyOfCommand("configured"); got != "configured" {
+		t.Errorf("the configured key was replaced by %q", got)
+	}
+}
+
 func TestDevAfterADatabaseIsRecreated(t *testing.T) {
 	t.Parallel()
 	skip.IfMissing(t, dbserver.Installed())

@@ -60,7 +60,7 @@ func main() {
 		case "second-transaction":
 			var thread sync.WaitGroup
 			thread.Go(func() {
-				_, err := client.Transaction(context.Background(), func(ctx context.Context) error { return execute(ctx, db, statement) })
+				_, err := client.Transaction(context.Background(), func(ctx context.Context) error { return execute(ctx, db, statement) }, options...)
 				log.Print(err)
 			})
 			thread.Wait()

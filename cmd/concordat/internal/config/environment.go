@@ -24,7 +24,7 @@ const (
 	OperatorVariable = "CONCORDAT_OPERATOR_CREDENTIALS"
 	// HTTPNodesVariable tells the libraries the URLs of the nodes. This program does not read it.
 	HTTPNodesVariable = "CONCORDAT_HTTP_NODES"
-	// SigningKeysVariable has the keys with which the libraries sign their headers. This program does not read it either.
+	// SigningKeysVariable has the keys with which the libraries sign their headers. 'concordat dev' only passes it on.
 	SigningKeysVariable = "CONCORDAT_SIGNING_KEYS"
 	// ReopensVariable lists, for the command of a drain, the participants whose present server will be reopened afterwards.
 	ReopensVariable = "CONCORDAT_DRAIN_REOPENS"

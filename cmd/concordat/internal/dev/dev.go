@@ -2,6 +2,7 @@
 package dev
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -86,7 +87,7 @@ func (d *dev) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	signingKeys, err := d.certificates.SigningKeys()
+	signingKeys, err := d.signingKeys()
 	if err != nil {
 		return err
 	}
@@ -133,6 +134,15 @@ func (d *dev) run(ctx context.Context) error {
 		return d.serveConsole(ctx, web, ready)
 	})
 	return parts.Wait()
+}
+
+// signingKeys returns the applications' keys. A service never contacts the node, so only a new key shuts out a service
+// that has survived an earlier command.
+func (d *dev) signingKeys() (string, error) {
+	if d.Command == nil {
+		return d.certificates.SigningKeys()
+	}
+	return cmp.Or(d.CommandSigningKeys, auth.NewSigningKey()), nil
 }
 
 func defaultDirectory() (string, error) {

@@ -30,6 +30,8 @@ type Options struct {
 	Command *subprocess.Command
 	OnReady func(Ready) error
 
+	CommandSigningKeys string // the keys that the user has configured for Command; empty for a new key
+
 	agents    []agentspec.Spec
 	databases []devdb.Database // of those agents that have one
 }

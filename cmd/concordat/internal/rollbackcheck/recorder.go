@@ -3,15 +3,18 @@ package rollbackcheck
 import (
 	"slices"
 	"sync"
+	"time"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/settle"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // commitRequest is a Submit that the check rejects.
 type commitRequest struct {
 	*pb.SubmitRequest
-	counts bool   // it belongs to the result, so the tables are compared at this request
-	giveUp func() // notes that the caller no longer waits for the answer
+	received time.Time
+	counts   bool   // it belongs to the result, so the tables are compared at this request
+	giveUp   func() // notes that the caller no longer waits for the answer
 
 	rejected chan struct{} // closed when the snapshots have been taken, or have failed
 	compared chan struct{} // closed when changes and err are set
@@ -27,6 +30,7 @@ type recorder struct {
 	commits  []*commitRequest
 	releases []*pb.ReleaseRequest
 	failures []*pb.ReportRequest
+	shared   []string // the ids that more than one transaction has used
 }
 
 func (r *recorder) setCounting(counting bool) {
@@ -35,15 +39,19 @@ func (r *recorder) setCounting(counting bool) {
 	r.counting = counting
 }
 
-func (r *recorder) addSubmit(req *pb.SubmitRequest, giveUp func()) *commitRequest {
+func (r *recorder) addSubmit(req *pb.SubmitRequest, received time.Time, giveUp func()) *commitRequest {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	// A request without any branch is invalid, and must not let the check pass.
 	hasBranch := len(req.GetReceipts())+len(req.GetOwnReceipts())+len(req.GetBranches()) > 0
 	commit := &commitRequest{
-		SubmitRequest: req, counts: r.counting && hasBranch, giveUp: giveUp,
+		SubmitRequest: req, received: received, counts: r.counting && hasBranch, giveUp: giveUp,
 		rejected: make(chan struct{}), compared: make(chan struct{}),
+	}
+	isRepeated := slices.ContainsFunc(r.commits, func(c *commitRequest) bool { return c.GetId() == req.GetId() && c.GetRun() == req.GetRun() })
+	if commit.counts && !isRepeated {
+		r.checkIsRetry(req.GetId(), req.GetReport(), received)
 	}
 	r.commits = append(r.commits, commit)
 
@@ -70,23 +78,52 @@ func (r *recorder) addRelease(req *pb.ReleaseRequest) {
 	}
 }
 
+// failuresOfSubmit are what a caller may report if the check rejects its Submit, or takes too long to answer.
+var failuresOfSubmit = []pb.Report_Failure{pb.Report_CLUSTER_ERROR, pb.Report_CANCELED, pb.Report_RUN_TIMEOUT}
+
 // addReport records a rollback, unless the check has caused it. Callers report only the last run of a transaction.
 func (r *recorder) addReport(req *pb.ReportRequest) (wasSubmitted bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	wasSubmitted = hasID(r.commits, req.GetId())
+	mayReportThatSubmit := wasSubmitted && slices.Contains(failuresOfSubmit, req.GetReport().GetFailure())
+	if r.counting && !mayReportThatSubmit {
+		r.checkIsRetry(req.GetId(), req.GetReport(), time.Now())
+	}
 	if r.counting && !wasSubmitted {
 		r.failures = append(r.failures, req)
 	}
 	return wasSubmitted
 }
 
-// hasEnded reports whether a run of the transaction was submitted or released.
-func (r *recorder) hasEnded(id string) bool {
+// checkIsRetry marks an id as shared, unless the reported attempt can be a retry of the earlier attempts with that id.
+// A retry has the same name, and begins after their commit requests. The caller holds r.mu.
+func (r *recorder) checkIsRetry(id string, report *pb.Report, received time.Time) {
+	began := received.Add(-report.GetDuration().AsDuration()) // at the latest, because the report took time to arrive
+
+	isOtherCommit := func(c *commitRequest) bool {
+		return c.counts && c.GetId() == id && (c.GetReport().GetName() != report.GetName() || began.Before(c.received))
+	}
+	isOtherFailure := func(f *pb.ReportRequest) bool { return f.GetId() == id && f.GetReport().GetName() != report.GetName() }
+	if slices.ContainsFunc(r.commits, isOtherCommit) || slices.ContainsFunc(r.failures, isOtherFailure) {
+		r.shared = append(r.shared, id)
+	}
+}
+
+func (r *recorder) sharedIDs() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return hasID(r.commits, id) || hasID(r.releases, id)
+	return slices.Compact(slices.Sorted(slices.Values(r.shared)))
+}
+
+// hasEnded reports whether the run was released, or any run of its transaction was submitted.
+func (r *recorder) hasEnded(run settle.Run) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	releasesRun := func(req *pb.ReleaseRequest) bool { return req.GetId() == run.ID && req.GetRun() == run.Name }
+	return hasID(r.commits, run.ID) || slices.ContainsFunc(r.releases, releasesRun)
 }
 
 // counted returns the requests that belong to the result so far.

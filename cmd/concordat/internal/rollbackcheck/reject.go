@@ -60,6 +60,7 @@ func (s *Server) Intercept(ctx context.Context, req any, _ *grpc.UnaryServerInfo
 // The rejection has the action FAIL, so the caller releases its run and does not retry. Unlike a logged ABORT, that
 // leaves the id free (A3).
 func (c *check) rejectIfNew(ctx context.Context, req *pb.SubmitRequest) error {
+	received := time.Now()
 	if req.Id != nil {
 		// A transaction must be recorded even if its caller has already given up, so this does not end with ctx.
 		lookup, cancel := context.WithTimeout(context.WithoutCancel(ctx), lookupTimeout)
@@ -71,7 +72,7 @@ func (c *check) rejectIfNew(ctx context.Context, req *pb.SubmitRequest) error {
 
 	ctx, giveUp := context.WithCancel(ctx)
 	defer giveUp()
-	if commit := c.recorder.addSubmit(req, giveUp); commit.counts {
+	if commit := c.recorder.addSubmit(req, received, giveUp); commit.counts {
 		c.checkAtCommit(ctx, commit)
 	}
 	return rpc.Errorf(rpc.ReasonConflictingState, "'concordat dev check-rollback' is running, and rolls back every transaction on purpose; commits resume when it ends")

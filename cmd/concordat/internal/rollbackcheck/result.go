@@ -66,6 +66,7 @@ func setVerdict(result *pb.RollbackCheck) {
 	}
 
 	lacksSnapshot := slices.ContainsFunc(result.RolledBack, func(tx *pb.CheckedTransaction) bool { return tx.SnapshotError != "" })
-	result.Inconclusive = len(result.RolledBack) < expected || len(result.Failed) > 0 || len(result.Unchecked) > 0 || lacksSnapshot
+	result.Inconclusive = len(result.RolledBack) < expected || len(result.Failed) > 0 || len(result.Unchecked) > 0 ||
+		len(result.SharedIds) > 0 || lacksSnapshot
 	result.Passed = !result.Inconclusive
 }

@@ -123,11 +123,13 @@ func (c *check) run(ctx context.Context) (*pb.RollbackCheck, error) {
 	if err != nil {
 		return nil, err
 	}
-	isLeftover := func(id string) bool { return slices.Contains(leftovers, id) }
+	isLeftover := func(run settle.Run) bool {
+		return slices.ContainsFunc(leftovers, func(old settle.Run) bool { return old.ID == run.ID })
+	}
 	return c.summarize(after, slices.DeleteFunc(unfinished, isLeftover)), nil
 }
 
-func (c *check) summarize(after []reading, unfinished []string) *pb.RollbackCheck {
+func (c *check) summarize(after []reading, unfinished []settle.Run) *pb.RollbackCheck {
 	result := &pb.RollbackCheck{ExpectedTransactions: c.expected, UnusedIgnores: c.ignore.unused()}
 	for i := range after {
 		result.Databases = append(result.Databases, after[i].summarize())
@@ -141,19 +143,20 @@ func (c *check) summarize(after []reading, unfinished []string) *pb.RollbackChec
 	for _, failure := range failures {
 		addFailed(result, failure.GetId(), failure.GetReport().GetName())
 	}
-	for _, id := range unfinished {
-		addFailed(result, id, "")
+	for _, run := range unfinished {
+		addFailed(result, run.ID, "")
 	}
+	result.SharedIds = c.recorder.sharedIDs()
 
 	setVerdict(result)
 	return result
 }
 
-// unfinished returns the ids of the transactions that have prepared a branch, but whose callers have sent nothing,
-// because they have crashed or are still running.
-func (c *check) unfinished(ctx context.Context) (ids []string, _ error) {
-	listOnly := func(id string) bool {
-		ids = append(ids, id)
+// unfinished returns the runs that have prepared a branch, but whose callers have sent nothing,
+// because they have crashed or are still running. A run that has timed out is returned without its name.
+func (c *check) unfinished(ctx context.Context) (runs []settle.Run, _ error) {
+	listOnly := func(run settle.Run) bool {
+		runs = append(runs, run)
 		return false
 	}
 	if err := settle.Prepared(ctx, c.Cluster, devdb.Participants(c.Databases), listOnly); err != nil {
@@ -167,10 +170,10 @@ func (c *check) unfinished(ctx context.Context) (ids []string, _ error) {
 	}
 	for _, tx := range reports.GetTransactions() {
 		if tx.GetReport().GetFailure() == pb.Report_ABANDONED {
-			ids = append(ids, tx.GetId())
+			runs = append(runs, settle.Run{ID: tx.GetId()})
 		}
 	}
-	return slices.DeleteFunc(ids, c.recorder.hasEnded), nil
+	return slices.DeleteFunc(runs, c.recorder.hasEnded), nil
 }
 
 // awaitCommand lets the client run its command, and returns when that has ended.
@@ -195,7 +198,7 @@ func (c *check) awaitRollbacks(ctx context.Context) error {
 		<-commit.rejected // an earlier Release would look as if the caller had given up
 	}
 
-	isRejected := func(id string) bool { return hasID(commits, id) }
+	isRejected := func(run settle.Run) bool { return hasID(commits, run.ID) }
 	if err := settle.Prepared(ctx, c.Cluster, devdb.Participants(c.Databases), isRejected); err != nil {
 		return fmt.Errorf("wait for the rollbacks: %w; see 'concordat doctor'", err)
 	}

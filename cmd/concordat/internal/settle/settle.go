@@ -19,7 +19,7 @@ const (
 
 // All settles every transaction. databases names the participants that are SQL databases.
 func All(ctx context.Context, c *client.Client, databases []string) error {
-	if err := Prepared(ctx, c, databases, func(string) bool { return true }); err != nil {
+	if err := Prepared(ctx, c, databases, func(Run) bool { return true }); err != nil {
 		return err
 	}
 	return Submitted(ctx, c)
@@ -36,9 +36,12 @@ func Submitted(ctx context.Context, c *client.Client) error {
 	})
 }
 
-// Prepared waits until the databases have no prepared branch of the selected transactions. It releases their runs,
+// Run identifies one run of the transaction ID.
+type Run struct{ ID, Name string }
+
+// Prepared waits until the databases have no prepared branch of the selected runs. It releases those runs,
 // which is safe at any time: a run that was submitted follows its decision, and any other rolls back (A3).
-func Prepared(ctx context.Context, c *client.Client, databases []string, selected func(id string) bool) error {
+func Prepared(ctx context.Context, c *client.Client, databases []string, selected func(Run) bool) error {
 	return await(ctx, func(ctx context.Context) (pending error) {
 		for _, name := range databases { // one that is down must not keep the others locked
 			if err := release(ctx, c, name, selected); err != nil {
@@ -50,7 +53,7 @@ func Prepared(ctx context.Context, c *client.Client, databases []string, selecte
 }
 
 // release releases the selected runs that have a prepared branch in a database. It returns nil only if there is none.
-func release(ctx context.Context, c *client.Client, database string, selected func(id string) bool) (pending error) {
+func release(ctx context.Context, c *client.Client, database string, selected func(Run) bool) (pending error) {
 	// The client retries until its deadline, so leave time for the other databases.
 	listing, cancel := context.WithTimeout(ctx, timeout/3)
 	defer cancel()
@@ -61,7 +64,7 @@ func release(ctx context.Context, c *client.Client, database string, selected fu
 
 	for _, branch := range census.GetPrepared() {
 		isApplicationBranch := branch.GetOwner() == pb.PreparedTransaction_OURS && branch.GetRun() != ""
-		if !isApplicationBranch || !selected(branch.GetId()) {
+		if !isApplicationBranch || !selected(Run{ID: branch.GetId(), Name: branch.GetRun()}) {
 			continue
 		}
 		if _, err := c.Release(ctx, &pb.ReleaseRequest{Id: branch.GetId(), Run: branch.GetRun()}); err != nil {
