@@ -120,6 +120,9 @@ var bugs = []bug{
 	{"remove-at-once", "P18", "a participant is removed while branches of it are open", []overlay.Edit{
 		overlay.Replace("fsm/registry.go", `if m.unsettled[old.Name] == 0 {`, `if m.unsettled[old.Name] == 0 || mutants.On("remove-at-once") {`),
 	}},
+	{"impaired-leader-stays", "P19", "a leader that finds itself impaired keeps leading", []overlay.Edit{
+		overlay.Before("cluster/giveway.go", `r.giveWay(term, reason)`, `if mutants.On("impaired-leader-stays") { continue }`),
+	}},
 	{"receipt-decides-alone", "A2", "a Begin with a receipt decides COMMIT without the votes of its payloads", []overlay.Edit{
 		overlay.Before("fsm/run.go", `return len(c.GetBranches()) > 0 &&`,
 			`if mutants.On("receipt-decides-alone") { return slices.ContainsFunc(c.GetBranches(), (*fsmpb.BeginBranch).GetApplication) }`),

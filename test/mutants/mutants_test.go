@@ -45,6 +45,7 @@ var (
 	resuming     = suite{"./test/inprocess", "TestResumeFailsUnlessThePauseHasLasted$", nil, asserted}
 	stamped      = suite{"./test/inprocess", "TestServerWithAStampIsLeftAlone$", nil, asserted}
 	disagreeing  = suite{"./test/inprocess", "TestDisagreementSurvivesTheLeader$", nil, asserted}
+	impaired     = suite{"./cluster", "TestImpairedLeaderGivesWay$", nil, asserted}
 	// This one runs all its cases: with two voters, an early commit fails the test but loses nothing.
 	power = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", []string{"-test.failfast=false"}, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
@@ -62,7 +63,7 @@ var finders = map[string]suite{
 	"any-name": sim.with("traffic misrouted"), "locks-not-restored": sim.with("participant killed"), "closed-is-open": sim.with("participant removed"), "remove-at-once": sim.with("participant removed"),
 	"receipt-decides-alone": interactive, "refused-run-begins": interactive, "refusal-while-preparing": interactive, "commit-by-run": interactive,
 	"unlogged-rollback": interactive, "own-not-confirmed": interactive, "since-ignored": interactive, "marker-deleted-early": interactive,
-	"older-generation-presumed": restored, "leader-counted-early": power, "single-voter-does-not-wait": power,
+	"older-generation-presumed": restored, "leader-counted-early": power, "single-voter-does-not-wait": power, "impaired-leader-stays": impaired,
 
 	"evidence-above-watermark": stuck, "journal-above-watermark": stuck, "record-above-watermark": stuck, "check-below-watermark": databases.with("restarts"),
 	"deletes-on-any-server": flapping, "logged-watermark-stays": flapping, "old-vote": flapping, "commit-before-admission": flapping, "accepts-other-epoch": flapping,
@@ -165,7 +166,7 @@ func TestBugs(t *testing.T) {
 		})
 	}
 	// Control: without a bug, the same binaries must pass the first seeds.
-	controls := []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored, pausing, resuming, stamped, disagreeing}
+	controls := []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored, pausing, resuming, stamped, disagreeing, impaired}
 	for _, s := range slices.AppendSeq(controls, maps.Values(agentSuites)) {
 		t.Run("none "+filepath.Base(s.pkg)+" "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			t.Parallel()
