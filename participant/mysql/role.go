@@ -30,7 +30,11 @@ func (s server) workRoles(current string) string {
 
 // useWorkRoles leaves the session only the privileges that the application has given its user (I7).
 func (s *session) useWorkRoles(ctx context.Context) error {
-	return execOn(ctx, s.conn, "SET ROLE "+s.raw.workRoles)
+	err := execOn(ctx, s.conn, "SET ROLE "+s.raw.workRoles)
+	if server := s.m.server; err == nil && server.ForgetsPrivilegesAtSetRole() {
+		return execOn(ctx, s.conn, "USE "+myschema.Quote(server.Database))
+	}
+	return err
 }
 
 // diagnoseCallers tries what a caller's statements must not be able to do. s is of no use afterwards.

@@ -267,7 +267,7 @@ func beginBranch(version int) string {
 func (d *database) begin() (prepare func() (receipt.Branch, error)) { return d.beginAs(d.name) }
 
 func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error)) {
-	const insert = "INSERT INTO item VALUES (1)"
+	const insert = "INSERT INTO item (n) VALUES (1)"
 	session := d.connect(user)
 	var branch receipt.Branch
 	var steps []string

@@ -31,6 +31,7 @@ func TestFromNothingToACommitAndBack(t *testing.T) {
 		other := newDatabase(d.T, d.isPostgres)
 		before := d.text(d.root, d.catalog())
 		d.options.AgentUser, other.options.AgentUser = schema.DefaultAgentUser, schema.DefaultAgentUser
+		d.do(d.app, "ALTER TABLE item ADD id serial PRIMARY KEY") // as doctor advises for a server with a binary log
 
 		a := d.setUpAndServe()
 		branch := d.prepare()

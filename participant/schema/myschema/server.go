@@ -25,6 +25,10 @@ type Server struct {
 // CrashesInXARecover reports whether frequent XA RECOVER under load is known to crash this major version.
 func (s Server) CrashesInXARecover() bool { return !s.MariaDB && s.atLeast(9) }
 
+// ForgetsPrivilegesAtSetRole reports whether SET ROLE may drop the user's own privileges on the current database, until
+// the next USE. MySQL 8.0.33 does that, and 8.4.2 does not.
+func (s Server) ForgetsPrivilegesAtSetRole() bool { return !s.MariaDB && !s.atLeast(8, 4, 2) }
+
 // ReadServer describes what db is connected to. It needs no privileges.
 func ReadServer(ctx context.Context, db Querier) (Server, error) {
 	var version, database, user string
