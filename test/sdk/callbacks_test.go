@@ -41,7 +41,9 @@ var callbackCases = []Case{
 		// Outside work runs too early to find the row, so its update is lost.
 		x := c.AbsentRow("a")
 		c.Request(x.Insert(100), Outside(x.Exec(1)), AfterCommit(x.Exec(10))).OK()
-		x.Becomes(110)
+		x.Unlocked()
+		c.Eventually("the job has run", func() bool { return x.Balance() >= 110 }) // a service learns of the commit later
+		x.Is(110)
 	}},
 	{Name: "L7/rollback callbacks run once and in order after a failure, and not after a commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, j := c.Row("a"), &journal{c: c}
