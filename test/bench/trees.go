@@ -28,11 +28,8 @@ const (
 // no-op participants. The other libraries are built from its source.
 type tree struct{ name, concordat, bench, source string }
 
-// importsBeforeInternal is a Perl program that adapts the imports to a base without the directory internal/.
-const importsBeforeInternal = `s#("\S+)/internal/localcluster"#localcluster $1/cmd/concordat/local"#;
-	s#concordat/internal/localcluster#concordat/cmd/concordat/local#; s#concordat/internal/#concordat/rpc/#`
-
-// buildBase builds the program of a commit, and this benchmark and its test support with that commit's packages.
+// buildBase builds the program of a commit, and this benchmark with that commit's packages. Those include its test
+// support, which sets databases up for that program.
 func buildBase(ctx context.Context, base, dir string) tree {
 	in := func(dir string) tree {
 		return tree{filepath.Base(base), filepath.Join(dir, "concordat"), filepath.Join(dir, "bench"), filepath.Join(dir, "source")}
@@ -44,12 +41,10 @@ func buildBase(ctx context.Context, base, dir string) tree {
 	logf("building %s", base)
 	dir = must(filepath.Abs(must(os.MkdirTemp(dir, "base"))))
 	must(output(ctx, repository(ctx), "bash", "-ec", `set -o pipefail; mkdir "$2/source"
-		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go' --exclude test/bench/spring --exclude test/support
-		cp -R test/support "$2/source/test"
+		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go' --exclude test/bench/spring
 		find test/bench -name target -prune -o -type f ! -name 'go.*' -print | xargs cp --parents -t "$2/source"
-		test -d "$2/source/internal" || find "$2"/source/test/{bench,support} -name '*.go' | xargs perl -pi -e "$3"
 		go build -C "$2/source" -o "$2/concordat" ./cmd/concordat
-		go build -C "$2/source/test/bench" -o "$2/bench" .`, "-", base, dir, importsBeforeInternal))
+		go build -C "$2/source/test/bench" -o "$2/bench" .`, "-", base, dir))
 	return in(dir)
 }
 
