@@ -7,8 +7,7 @@ snapshot:
   version_template: "{{ .Env.VERSION }}"
 
 builds:
-  - &program
-    id: concordat
+  - id: concordat
     main: ./cmd/concordat
     targets: [linux_amd64, linux_arm64, darwin_arm64]
     # As in the Makefile, so that the tests' build cache is used.
@@ -16,10 +15,6 @@ builds:
     # `concordat version` shows the commit, whatever GOFLAGS the machine has.
     flags: [-trimpath, -buildvcs=true]
     ldflags: ["-s -w -X github.com/concordat-tx/concordat/node.release=v{{ .Version }}"]
-  - <<: *program
-    id: concordat-conform
-    main: ./cmd/concordat-conform
-    binary: concordat-conform
 
 archives:
   - name_template: "concordat_{{ .Version }}_{{ .Os }}_{{ .Arch }}"
@@ -32,7 +27,6 @@ archives:
 
 nfpms:
   - formats: [deb]
-    ids: [concordat]
     file_name_template: "concordat_{{ .Version }}_{{ .Arch }}"
     maintainer: The Concordat authors
     license: Apache-2.0

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/participant/conformance/suite"
+	"github.com/concordat-tx/concordat/participant/internal/suite"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )

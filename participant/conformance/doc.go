@@ -7,6 +7,5 @@
 // from a test of your own, as the example shows. A failure lists what was sent, what was expected, and why it matters.
 //
 // Use an empty store, because the suite binds it to a fake cluster. The suite cannot simulate a power failure, so
-// verify separately that your writes are synced. For a participant in another language, 'concordat participants
-// conform' runs the same checks over gRPC.
+// verify separately that your writes are synced.
 package conformance

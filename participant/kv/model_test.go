@@ -8,7 +8,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/kvop"
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/conformance/suite"
+	"github.com/concordat-tx/concordat/participant/internal/suite"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"

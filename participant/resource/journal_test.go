@@ -7,7 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/concordat-tx/concordat/participant/conformance/suite"
+	"github.com/concordat-tx/concordat/participant/internal/suite"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )

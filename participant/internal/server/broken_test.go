@@ -13,7 +13,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/concordat-tx/concordat/participant/conformance/suite"
+	"github.com/concordat-tx/concordat/participant/internal/suite"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -31,8 +31,7 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// seededDefects covers the defects that only a Harness can detect, and one of each other kind. test/python
-// seeds more into a participant process.
+// seededDefects covers the defects that only a Harness can detect, and one of each other kind.
 var seededDefects = []struct {
 	name   string
 	checks string // comma-separated patterns of the checks that must fail

@@ -13,7 +13,7 @@ import (
 // Init prepares this process to run a node or a participant.
 func Init() {
 	tuneGC()
-	localcluster.ExitWithParent() // if the demo or concordat-conform has started it
+	localcluster.ExitWithParent() // if the demo or a test has started it
 }
 
 // OnHangup calls reload after each SIGHUP, until ctx is done.

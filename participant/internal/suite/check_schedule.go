@@ -11,9 +11,9 @@ import (
 )
 
 var harnessChecks = []Check{
-	{"crash/around every write", "P5", crash,
+	{"crash/around every write", "P5", 0,
 		"a request interrupted by a crash must take effect completely or not at all", crashAroundWrites},
-	{"schedule/random", "P6", crash,
+	{"schedule/random", "P6", 0,
 		"requests can be delayed, duplicated, reordered and interleaved with crashes", randomSchedules},
 }
 

@@ -79,8 +79,8 @@ func (p *localProcess) Kill() error {
 	return p.harness.Crash()
 }
 
-// Ended returns nil: a localProcess never exits unexpectedly.
-func (p *localProcess) Ended() error { return nil }
+// Crashed returns nil: a localProcess never exits unexpectedly.
+func (p *localProcess) Crashed() error { return nil }
 
 var errKilled = rpc.Errorf(rpc.ReasonUnreachable, "the participant was killed")
 

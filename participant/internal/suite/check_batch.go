@@ -12,7 +12,7 @@ var batchChecks = []Check{
 		"the leader finishes a transaction when SettleBatch reports its branch as done; UNIMPLEMENTED passes", func(t *checkRun) {
 			t.mixedBatch(func() {})
 		}},
-	{"batch/results are durable", "P5", crash,
+	{"batch/results are durable", "P5", 0,
 		"the cluster does not resend a decision that SettleBatch has acknowledged; UNIMPLEMENTED passes", func(t *checkRun) {
 			t.mixedBatch(t.crash)
 		}},

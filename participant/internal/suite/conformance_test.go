@@ -93,49 +93,11 @@ func run(t *testing.T, cfg Config) *Report {
 	return report
 }
 
-// A correct participant passes every check, and its data can be reused for a second run.
+// A correct participant passes every check.
 func TestGoodParticipant(t *testing.T) {
 	_, cfg := setUp(t)
-	reported := 0
-	cfg.Progress = func(Result) { reported++ }
-	r := run(t, cfg)
-	for _, c := range r.Checks {
-		if c.Status != Pass {
-			t.Errorf("%+v", c)
-		}
-	}
-	if len(r.Checks) != len(Checks()) || reported != len(r.Checks) || r.Name != "seats" || r.Kind != "kv" || r.Incarnation == "" {
-		t.Errorf("%d results, %d reported, %+v", len(r.Checks), reported, r)
-	}
-	cfg.Listener, cfg.Only = nil, regexp.MustCompile(`^(fence|floor|commit)/`)
-	if r := run(t, cfg); r.Passed == 0 || r.Passed != len(r.Checks) {
-		t.Errorf("with data of an earlier run: %+v", r)
-	}
-}
-
-// A check that cannot run is skipped with a reason.
-func TestSkips(t *testing.T) {
-	p, cfg := setUp(t)
-	_ = cfg.Listener.Close()
-	cfg.Listener, cfg.Process = nil, nil
-	cfg.Payload = `{"ops":[{"op":"append","key":"{key}","value":1}]}`
-	if err := p.Start(); err != nil {
-		t.Fatal(err)
-	}
-	r := run(t, cfg)
-	for _, c := range r.Checks {
-		crash, asks := strings.HasPrefix(c.Check, "crash/"), strings.HasPrefix(c.Check, "inquiry/") && c.Rule == "P7"
-		switch {
-		case c.Status == Fail:
-			t.Errorf("%+v", c)
-		case (crash || asks) && c.Status != Skip:
-			t.Errorf("%s is %s without a process and a listener", c.Check, c.Status)
-		case c.Note == "":
-			t.Errorf("%s is %s and has no note", c.Check, c.Status)
-		}
-	}
-	if r.Passed == 0 || r.Skipped == 0 {
-		t.Errorf("%d passed, %d skipped", r.Passed, r.Skipped)
+	if r := run(t, cfg); r.Passed != len(Checks()) {
+		t.Errorf("%+v", r)
 	}
 }
 
@@ -166,14 +128,14 @@ func (m *exitingProcess) Start() error {
 	return errors.Join(m.Kill(), m.localProcess.Start())
 }
 
-func (m *exitingProcess) Ended() error {
+func (m *exitingProcess) Crashed() error {
 	if m.ended.Load() {
 		return errors.New("out of memory")
 	}
 	return nil
 }
 
-// TestSuiteFindsFaults seeds faults in responses and in the process. test/python seeds journal faults.
+// TestSuiteFindsFaults seeds faults in responses and in the process. TestSuiteFindsDefects seeds journal faults.
 func TestSuiteFindsFaults(t *testing.T) {
 	tests := map[string]struct {
 		check string
@@ -223,46 +185,21 @@ func TestSuiteFindsFaults(t *testing.T) {
 	}
 }
 
-// A setup problem is an error, not a failed check.
-func TestCannotRun(t *testing.T) {
+// The suite would damage the data of a real cluster.
+func TestRefusesDataInUse(t *testing.T) {
 	p, cfg := setUp(t)
-	_ = cfg.Listener.Close()
-	cfg.Listener, cfg.Process, cfg.Patience = nil, nil, 100*time.Millisecond
-	if _, err := Run(t.Context(), cfg); rpc.ReasonOf(err) != rpc.ReasonUnreachable {
-		t.Errorf("without a participant: %v", err)
-	}
-	cfg.Patience = 0 // the default
 	if err := p.Start(); err != nil {
 		t.Fatal(err)
-	}
-	for name, change := range map[string]func(c *Config){
-		"no endpoint":           func(c *Config) { c.Endpoint = "" },
-		"a payload with no key": func(c *Config) { c.Payload = "{}" },
-		"no such check":         func(c *Config) { c.Only = regexp.MustCompile("nonesuch") },
-		"patience too short":    func(c *Config) { c.Patience = time.Millisecond },
-	} {
-		bad := cfg
-		change(&bad)
-		if _, err := Run(t.Context(), bad); rpc.ReasonOf(err) != rpc.ReasonInvalidArgument {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-	for name, change := range map[string]func(c *Config){
-		"another participant":     func(c *Config) { c.Name = "payments" },
-		"another incarnation":     func(c *Config) { c.Incarnation = "restored" },
-		"endpoint already in use": func(c *Config) { c.Process = &localProcess{} },
-	} {
-		bad := cfg
-		change(&bad)
-		if _, err := Run(t.Context(), bad); err == nil {
-			t.Errorf("%s: no error", name)
-		}
 	}
 	fence := &pb.Fence{ClusterId: "production", Generation: 1, Term: 1, Participant: "seats"}
 	ref := &pb.BranchRef{Id: "x", Attempt: &pb.Attempt{Generation: 1, Term: 1, Sequence: 1}, Participant: "seats", Digest: make([]byte, 16)}
 	if _, err := p.server.Rollback(t.Context(), &pb.RollbackRequest{Fence: fence, Branch: ref}); err != nil {
 		t.Fatal(err)
 	}
+	if err := p.Kill(); err != nil {
+		t.Fatal(err)
+	}
+
 	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "belongs to cluster production") {
 		t.Errorf("data of a cluster in production: %v", err)
 	}

@@ -24,8 +24,6 @@ import (
 )
 
 const (
-	// clusterPrefix marks the cluster ids of the suite, so that a later run can reuse the data.
-	clusterPrefix = "conform-"
 	// firstGeneration is 2 so that checks can send an older generation.
 	firstGeneration = 2
 	// probeTimeout limits a Describe of a participant that may not be running.
@@ -42,9 +40,9 @@ type session struct {
 	local   *localProcess // nil without a Harness
 	closers []func() error
 
-	name, kind, clusterID, incarnation string
-	run                                string       // random; makes ids and keys unique across runs
-	serial                             atomic.Int64 // counter for unique
+	name, clusterID, incarnation string
+	run                          string       // random; makes ids and keys unique across runs
+	serial                       atomic.Int64 // counter for unique
 
 	mu         sync.Mutex // guards all below
 	generation uint32
@@ -96,10 +94,13 @@ func (s *session) unique(prefix string) string {
 	return fmt.Sprintf("%s-%s-%d", prefix, s.run, s.serial.Add(1))
 }
 
-// start starts the Process or Harness, if any, and connects to the participant. It serves the fake cluster last,
+// start starts the Process or Harness, and connects to the participant. It serves the fake cluster last,
 // because a participant must be able to start without a cluster. The caller must call close, even after an error.
 func (s *session) start(ctx context.Context, cfg Config) (err error) {
-	s.cfg, s.run = cfg, strings.ToLower(rand.Text()[:8])
+	s.cfg = cfg
+	s.cfg.Patience = cmp.Or(cfg.Patience, 10*time.Second)
+	s.cfg.Silence = cmp.Or(cfg.Silence, 200*time.Millisecond)
+	s.run = strings.ToLower(rand.Text()[:8])
 	s.cluster = &fakeCluster{session: s, answers: map[resource.Ref]pb.BranchOutcome_Answer{}, asked: map[inquiry]int{}}
 	if cfg.Listener != nil {
 		s.closers = append(s.closers, func() error { _ = cfg.Listener.Close(); return nil }) // the server may have closed it
@@ -109,28 +110,23 @@ func (s *session) start(ctx context.Context, cfg Config) (err error) {
 			return err
 		}
 		s.closers = append(s.closers, s.local.close)
-		s.cfg.Name, s.cfg.Endpoint, s.cfg.Process = s.local.name, s.local.endpoint, s.local
-		s.cfg.Silence = cmp.Or(cfg.Silence, 200*time.Millisecond)
+		s.cfg.Endpoint = s.local.endpoint
+		s.cfg.Process = s.local
+		s.name = s.local.name
 	}
-	if err := s.cfg.validate(); err != nil {
-		return err
-	}
+
 	conn, err := rpc.Dial(s.cfg.Endpoint, rpc.WithCredentials(cfg.Credentials), rpc.WithPeer(auth.Identity{Role: auth.Participant}),
 		rpc.WithInterceptor(retryNotReady))
 	if err != nil {
 		return err
 	}
 	s.closers = append(s.closers, conn.Close)
-	s.client, s.name = pb.NewParticipantClient(conn), s.cfg.Name
-	if p := s.cfg.Process; p != nil {
-		if d, err := s.describe(ctx, probeTimeout); err == nil {
-			return fmt.Errorf("participant %q is already listening on %s: stop it or omit the command", d.GetName(), cfg.Endpoint)
-		}
-		if err := p.Start(); err != nil {
-			return fmt.Errorf("start the participant: %w", err)
-		}
-		s.closers = append(s.closers, p.Kill)
+	s.client = pb.NewParticipantClient(conn)
+
+	if err := s.cfg.Process.Start(); err != nil {
+		return fmt.Errorf("start the participant: %w", err)
 	}
+	s.closers = append(s.closers, s.cfg.Process.Kill)
 	if err := s.identify(ctx); err != nil {
 		return err
 	}
@@ -177,47 +173,39 @@ func (s *session) close(err error) error {
 	return err
 }
 
-// identify waits for the participant, checks its identity and adopts the cluster id of an earlier run.
+// identify waits for the participant, and checks that its data does not belong to a cluster.
 func (s *session) identify(ctx context.Context) error {
 	d, err := s.awaitServing(ctx)
 	if err != nil {
 		return err
 	}
-	if s.name = cmp.Or(s.name, d.GetName()); d.GetName() != s.name {
-		return fmt.Errorf("%s is participant %q, want %q", s.cfg.Endpoint, d.GetName(), s.cfg.Name)
-	}
+	s.name = d.GetName()
 	if err := fsm.CheckParticipant("name returned by Describe", s.name); err != nil {
 		return err
 	}
-	s.kind, s.incarnation = d.GetKind(), d.GetIncarnation()
-	if s.cfg.Incarnation != "" && s.incarnation != s.cfg.Incarnation {
-		return fmt.Errorf("the data of %s has incarnation %q, want %q", s.name, s.incarnation, s.cfg.Incarnation)
-	}
-	s.clusterID, s.generation, s.term = clusterPrefix+s.run, firstGeneration, 1
 	if bound := d.GetClusterId(); bound != "" {
-		if !strings.HasPrefix(bound, clusterPrefix) {
-			return fmt.Errorf("the data of %s belongs to cluster %s: run the suite against a participant with an empty store", s.name, bound)
-		}
-		s.clusterID, s.generation, s.term = bound, max(firstGeneration, d.GetGeneration()), d.GetTerm()+1
+		return fmt.Errorf("the data of %s belongs to cluster %s: run the suite against a participant with an empty store", s.name, bound)
 	}
+
+	s.incarnation = d.GetIncarnation()
+	s.clusterID = "conform-" + s.run
+	s.generation = firstGeneration
+	s.term = 1
 	return nil
 }
 
 // awaitServing waits until Describe succeeds.
 func (s *session) awaitServing(ctx context.Context) (d *pb.DescribeResponse, err error) {
-	patience := s.cfg.Patience
-	if s.cfg.Process != nil {
-		patience = max(patience, startTimeout)
-	}
+	patience := max(s.cfg.Patience, startTimeout)
 	await(ctx, patience, func() bool {
 		d, err = s.describe(ctx, min(patience, probeTimeout))
-		return err == nil || s.exited() != nil
+		return err == nil || s.cfg.Process.Crashed() != nil
 	})
 	switch {
 	case err == nil:
 		return d, nil
-	case s.exited() != nil:
-		return nil, rpc.Errorf(rpc.ReasonUnreachable, "the participant exited: %w", s.exited())
+	case s.cfg.Process.Crashed() != nil:
+		return nil, rpc.Errorf(rpc.ReasonUnreachable, "the participant exited: %w", s.cfg.Process.Crashed())
 	}
 	return nil, rpc.Errorf(rpc.ReasonUnreachable, "no response to Describe from %s within %s: %w", s.cfg.Endpoint, patience, err)
 }
@@ -249,12 +237,4 @@ func (s *session) restart(ctx context.Context) error {
 	}
 	_, err := s.awaitServing(ctx)
 	return err
-}
-
-// exited returns the exit error of a Process that ended unexpectedly, or nil.
-func (s *session) exited() error {
-	if s.cfg.Process == nil {
-		return nil
-	}
-	return s.cfg.Process.Ended()
 }

@@ -6,9 +6,7 @@ import "slices"
 type flags int
 
 const (
-	crash      flags = 1 << iota // a Process to kill
-	inquiries                    // a cluster that answers inquiries
-	effects                      // payloads whose effects can be read
+	effects    flags = 1 << iota // payloads whose effects can be read
 	locks                        // a prepared branch locks its key
 	operations                   // the participant accepts the default payloads
 )
@@ -42,10 +40,6 @@ func (c *Config) selected() []Check {
 func (c *Config) skipReason(needs flags) string {
 	h := c.Harness
 	switch {
-	case needs&crash != 0 && c.Process == nil:
-		return "needs the participant's command after --, to kill and restart it"
-	case needs&inquiries != 0 && c.Listener == nil && h == nil:
-		return "needs --serve, the address to which the participant sends inquiries"
 	case needs&effects != 0 && c.Payload != "":
 		return "effects cannot be read with a custom payload"
 	case needs&locks != 0 && h != nil && !h.Exclusive:

@@ -14,15 +14,15 @@ const (
 )
 
 var inquiryChecks = []Check{
-	{"inquiry/COMMIT settles", "P7", inquiries,
+	{"inquiry/COMMIT settles", "P7", 0,
 		"if the Commit is not delivered, only an inquiry releases the branch's locks", settledByAnswer(answerCommit)},
-	{"inquiry/ABORT settles", "P7", inquiries,
+	{"inquiry/ABORT settles", "P7", 0,
 		"if the attempt never began, no Rollback will be sent", settledByAnswer(answerAbort)},
-	{"inquiry/WAIT asks again", "P7", inquiries,
+	{"inquiry/WAIT asks again", "P7", 0,
 		"WAIT is not a decision: the branch must stay prepared and the inquiry must be repeated", asksAgain(pb.BranchOutcome_WAIT)},
-	{"inquiry/FORGOTTEN keeps the branch", "P7", inquiries,
+	{"inquiry/FORGOTTEN keeps the branch", "P7", 0,
 		"the attempt may have committed at other participants, so only an operator can settle it", keepsBranch(pb.BranchOutcome_FORGOTTEN)},
-	{"inquiry/MISMATCH keeps the branch", "P7", inquiries,
+	{"inquiry/MISMATCH keeps the branch", "P7", 0,
 		"the cluster has different content for this attempt, so its decision does not apply to the branch", keepsBranch(pb.BranchOutcome_MISMATCH)},
 	{"inquiry/silence decides nothing", "P5", 0,
 		"after voting PREPARED, a participant must not decide alone: the others may have committed", func(t *checkRun) {
@@ -35,7 +35,7 @@ var inquiryChecks = []Check{
 			t.prepare(undone)
 			t.commit(kept)
 		}},
-	{"inquiry/an answer is for its attempt only", "P7", inquiries,
+	{"inquiry/an answer is for its attempt only", "P7", 0,
 		"an ABORT for an older attempt would roll back the newer one, which may commit", func(t *checkRun) {
 			// Deliver an ABORT for an attempt after a newer attempt has taken over the branch.
 			older := t.newBranch()
@@ -52,7 +52,7 @@ var inquiryChecks = []Check{
 			t.prepare(newer)
 			t.commit(newer)
 		}},
-	{"inquiry/in batches", "P7", inquiries,
+	{"inquiry/in batches", "P7", 0,
 		"thousands of branches can be in doubt after a failover; one request for each would flood the cluster", func(t *checkRun) {
 			var branches []branch
 			for range 20 {
@@ -65,9 +65,9 @@ var inquiryChecks = []Check{
 				t.fail(fmt.Sprintf("%d branches that stay prepared", len(branches)), "inquiries that name several branches each", "inquiries about one branch each")
 			}
 		}},
-	{"inquiry/no answer asks again", "P7", inquiries,
+	{"inquiry/no answer asks again", "P7", 0,
 		"nodes can be unavailable; a participant that gives up after an error stays in doubt", asksAgain(pb.BranchOutcome_ANSWER_UNSPECIFIED)},
-	{"inquiry/names its branches", "P3", inquiries,
+	{"inquiry/names its branches", "P3", 0,
 		"a node cannot answer an inquiry with the wrong cluster, participant, attempt or digest", func(t *checkRun) {
 			b := t.newPrepared()
 			var malformed string

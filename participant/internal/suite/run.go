@@ -17,31 +17,27 @@ const (
 
 // Result is the result of one check. Sent, Expected, Got and Why are set if it failed.
 type Result struct {
-	Check    string `json:"check"`
-	Rule     string `json:"rule"`
-	Status   Status `json:"status"`
-	Sent     string `json:"sent,omitempty"`
-	Expected string `json:"expected,omitempty"`
-	Got      string `json:"got,omitempty"`
-	Why      string `json:"why,omitempty"`
+	Check    string
+	Rule     string
+	Status   Status
+	Sent     string
+	Expected string
+	Got      string
+	Why      string
 	// Note explains why the check was skipped or incomplete.
-	Note string `json:"note,omitempty"`
+	Note string
 }
 
 // Report holds the results of a run.
 type Report struct {
-	Endpoint    string   `json:"endpoint"`
-	Name        string   `json:"name"`
-	Kind        string   `json:"kind"`
-	Incarnation string   `json:"incarnation"`
-	Passed      int      `json:"passed"`
-	Failed      int      `json:"failed"`
-	Skipped     int      `json:"skipped"`
-	Checks      []Result `json:"checks"`
+	Passed  int
+	Failed  int
+	Skipped int
+	Checks  []Result
 }
 
 // Run runs the selected checks, then kills the Process and closes the Listener. A failed check is not an error.
-// Run returns an error if cfg is invalid (INVALID_ARGUMENT), the participant does not respond (UNREACHABLE), its
+// Run returns an error if the participant does not respond (UNREACHABLE), its
 // data belongs to a real cluster, or ctx is done.
 func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	s := &session{}
@@ -49,7 +45,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	if err := s.start(ctx, cfg); err != nil {
 		return nil, err
 	}
-	report = &Report{Endpoint: s.cfg.Endpoint, Name: s.name, Kind: s.kind, Incarnation: s.incarnation}
+	report = &Report{}
 	counts := map[Status]*int{Pass: &report.Passed, Fail: &report.Failed, Skip: &report.Skipped}
 	for _, c := range s.cfg.selected() {
 		var result Result
@@ -70,9 +66,6 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 		}
 		report.Checks = append(report.Checks, result)
 		*counts[result.Status]++
-		if cfg.Progress != nil {
-			cfg.Progress(result)
-		}
 	}
 	return report, nil
 }
@@ -87,7 +80,7 @@ func (s *session) runCheck(ctx context.Context, c Check) Result {
 		c.run(t)
 		t.finish()
 	})
-	if ended := s.exited(); ended != nil {
+	if ended := s.cfg.Process.Crashed(); ended != nil {
 		r = &Result{Status: Fail, Sent: "the messages of this check", Expected: "a running participant",
 			Got: "it exited: " + errors.Join(ended, s.restart(ctx)).Error()}
 	}

@@ -52,9 +52,7 @@ var inputChecks = []Check{
 				// Do not repeat the Prepare here: it would recreate a branch that a colliding id deleted.
 				t.settle(b, i%2 == 0)
 			}
-			if t.cfg.Process != nil {
-				t.crash()
-			}
+			t.crash()
 			for _, b := range branches {
 				t.prepare(b)
 			}

@@ -56,7 +56,7 @@ var fenceChecks = []Check{
 			t.commit(held)
 			t.rollback(undone)
 		}},
-	{"forget/only finished branches", "P8", inquiries,
+	{"forget/only finished branches", "P8", 0,
 		"a branch that is forgotten while its requests can still arrive may run twice", func(t *checkRun) {
 			// A branch is forgotten only if it is both finished and below the floor.
 			gone, unfinished, above, undone := t.newPrepared(), t.newPrepared(), t.newPrepared(), t.newBranch()

@@ -9,29 +9,29 @@ import (
 )
 
 var crashChecks = []Check{
-	{"crash/vote is durable", "P5", crash,
+	{"crash/vote is durable", "P5", 0,
 		"if a prepared branch is lost, the other participants commit without it",
 		messages("prepare a1, prepare b1, crash, commit b1, commit b1, prepare b1, prepare a1, rollback a1")},
-	{"crash/commit is durable", "P5", crash,
+	{"crash/commit is durable", "P5", 0,
 		"the cluster does not resend an acknowledged Commit, so a lost commit cannot be recovered",
 		messages("prepare a1, commit a1, crash, prepare a1, commit a1, rollback a1")},
-	{"crash/rollback is durable", "P5", crash,
+	{"crash/rollback is durable", "P5", 0,
 		"a branch that reappears after an acknowledged Rollback holds locks for a finished transaction",
 		messages("prepare a1, rollback a1, crash, prepare a1, rollback a1, commit a1")},
-	{"crash/tombstone is durable", "P6", crash,
+	{"crash/tombstone is durable", "P6", 0,
 		"a delayed Prepare that arrives after the restart would acquire locks for an aborted transaction",
 		messages("prepare b1, prepare b2', rollback a1, crash, prepare a1, rollback a1, commit a1, commit b1, prepare b2'")},
-	{"crash/takeover is durable", "P6", crash,
+	{"crash/takeover is durable", "P6", 0,
 		"the decision for the newer attempt would be blocked by the older attempt",
 		messages("prepare a1, prepare a2, crash, commit a1, rollback a1, prepare a2, commit a2")},
-	{"crash/locks are restored", "P5", crash | effects | locks,
+	{"crash/locks are restored", "P5", effects | locks,
 		"other transactions could change the data of a prepared branch before its decision arrives", func(t *checkRun) {
 			b := t.newPrepared()
 			t.crash()
 			t.expectConflict(t.branchOn(b.key))
 			t.commit(b)
 		}},
-	{"crash/fence is durable", "P14", crash,
+	{"crash/fence is durable", "P14", 0,
 		"after a restart, requests from a deposed leader or another cluster would be accepted", func(t *checkRun) {
 			old := t.fence()
 			t.newLeader(false)
@@ -51,7 +51,7 @@ var crashChecks = []Check{
 			other.ClusterId = "another"
 			t.expectError("Prepare of another cluster, after a restart", t.vote(late, withFence(other)).err, rpc.ReasonWrongCluster)
 		}},
-	{"crash/floor is durable", "P8", crash | inquiries,
+	{"crash/floor is durable", "P8", 0,
 		"a delayed Prepare would run a forgotten branch a second time", func(t *checkRun) {
 			b, never, held := t.newPrepared(), t.newBranch(), t.newPrepared()
 			t.commit(b)
@@ -62,7 +62,7 @@ var crashChecks = []Check{
 			t.prepare(never)
 			t.commit(held)
 		}},
-	{"crash/asks after a restart", "P7", crash | inquiries,
+	{"crash/asks after a restart", "P7", 0,
 		"the participant may have missed the decision while it was down", func(t *checkRun) {
 			kept, undone := t.newPrepared(), t.newPrepared()
 			t.crash()
@@ -72,7 +72,7 @@ var crashChecks = []Check{
 			t.awaitSettled(kept, answerCommit)
 			t.awaitSettled(undone, answerAbort)
 		}},
-	{"crash/under load", "P5", crash,
+	{"crash/under load", "P5", 0,
 		"every branch must take effect exactly once, whether or not it was acknowledged before the crash", crashUnderLoad},
 }
 
