@@ -26,15 +26,10 @@ It also prints a link to the web console. If you open it, the demo continues unt
 and the page has buttons that kill, pause or partition a process while clients make
 bookings.
 
-With --databases, seats are stored in PostgreSQL and payments in MariaDB, on temporary
-servers. Both databases must be installed.
-
 Exit status: 0 all checks passed; 1 a check or another step failed.`,
 		Example: `  concordat demo
-  concordat demo --keep
-  concordat demo --databases`,
+  concordat demo --keep`,
 	}
-	cmd.Flags().BoolVar(&o.Databases, "databases", false, "store seats in PostgreSQL and payments in MariaDB")
 	cmd.Flags().BoolVar(&o.Keep, "keep", false, "leave the cluster running until Ctrl-C, and print commands to try")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if o.Binary, err = os.Executable(); err != nil {

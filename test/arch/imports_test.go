@@ -22,7 +22,7 @@ var below = map[string][]string{
 // kinds are the kinds of participants.
 var kinds = []string{"postgres", "mysql", "kv", "tcc"}
 
-// localCluster starts processes of the program, so it is above every layer.
+// localCluster starts processes of the program, so no layer may import it.
 const localCluster = "internal/localcluster"
 
 const leader = "node/internal/coordinator"
@@ -61,8 +61,6 @@ func forbidden(from, to string) string {
 		return ""
 	case target == "test":
 		return "tests are imported by nothing"
-	case strings.HasPrefix(from, localCluster):
-		return ""
 	case strings.HasPrefix(to, localCluster):
 		return "only the program and tests start local clusters"
 	case to == "fsm/fsmpb" && (layer == "rpc" || layer == "internal" || layer == "participant"):
@@ -114,7 +112,7 @@ func TestImportRules(t *testing.T) {
 		"fsm rpc": false, "cluster rpc/pb": false, "rpc cluster": false, "rpc fsm/fsmpb": false, "participant cluster": false, "participant participant/kv": false,
 		"participant/internal/sqlbranch participant/postgres": false, "participant/internal/store participant/kv": false, "participant/kv participant/postgres": false, "node participant/kv": false, "node cmd/concordat": false,
 		"cmd/concordat test/support/seed": false, "node test/e2e": false, "elsewhere fsm": false,
-		"internal/explain node": false, "node internal/localcluster": false, "internal/localcluster/database participant/schema": true,
+		"internal/explain node": false, "node internal/localcluster": false, "internal/localcluster participant/schema": false,
 	} {
 		from, to, _ := strings.Cut(line, " ")
 		if why := forbidden(from, to); (why == "") != allowed {

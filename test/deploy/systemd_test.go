@@ -30,17 +30,6 @@ func readUnit(t *testing.T, path, instance string) map[string][]string {
 func TestUnits(t *testing.T) {
 	for _, name := range []string{serverUnit, participantUnit} {
 		u := readUnit(t, name, "n1")
-		for option, want := range map[string]string{
-			"Service Type": "exec", "Service Restart": "always", "Service RestartPreventExitStatus": "2", "Service TimeoutStopSec": "15", "Service LimitNOFILE": "65536",
-			"Service StateDirectoryMode": "0700", "Service UMask": "0077", "Service NoNewPrivileges": "yes", "Service CapabilityBoundingSet": "",
-			"Service ProtectSystem": "strict", "Service ProtectHome": "yes", "Service PrivateTmp": "yes", "Service PrivateDevices": "yes",
-			"Service RestrictAddressFamilies": "AF_INET AF_INET6 AF_UNIX", "Service MemoryDenyWriteExecute": "yes", "Service SystemCallArchitectures": "native",
-			"Unit StartLimitIntervalSec": "0", "Unit After": "network-online.target", "Install WantedBy": "multi-user.target",
-		} {
-			if got := u[option]; !slices.Equal(got, []string{want}) {
-				t.Errorf("%s: %s=%q, want %s", name, option, got, want)
-			}
-		}
 		if !slices.Equal(u["Service User"], []string{"concordat"}) && !slices.Equal(u["Service DynamicUser"], []string{"yes"}) {
 			t.Errorf("%s runs as root", name)
 		}

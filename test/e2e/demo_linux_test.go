@@ -9,7 +9,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -20,7 +19,6 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
-	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // demoRun is a running 'concordat demo' or quickstart. Its temporary directory identifies all of its processes. The demo cannot
@@ -36,9 +34,6 @@ type demoRun struct {
 func startDemo(t *testing.T, args ...string) *demoRun {
 	t.Helper()
 	t.Parallel()
-	if slices.Contains(args, "--databases") {
-		skip.IfMissing(t, dbserver.Installed())
-	}
 	return startDemoCommand(t, exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...))
 }
 
@@ -146,41 +141,35 @@ func TestDemoCorruptedBalance(t *testing.T) {
 
 // The commands that --keep prints work verbatim, and Ctrl-C stops all processes.
 func TestDemoKeep(t *testing.T) {
-	t.Parallel()
-	wants := []string{"Leader, ready", "COMMIT", "my-booking", "c007 LH007 107"}
-	for args, wants := range map[string][]string{"--keep": wants, "--keep --databases": append(wants, "booking-000001", "details")} {
-		t.Run(args, func(t *testing.T) {
-			r := startDemo(t, strings.Fields(args)...)
-			r.awaitOutput("it is restarted after")
-			_, commands, _ := strings.Cut(r.output, "Try in another terminal:")
-			out, err := exec.Command("sh", "-ec", commands).CombinedOutput()
-			if err != nil {
-				t.Fatalf("%v: %s\n%s", err, commands, out)
-			}
-			expectAll(t, string(out), wants...)
-			r.awaitOutput(" has been restarted as pid ")
-			_ = r.cmd.Process.Signal(syscall.SIGINT)
-			r.expectExit(0, 0)
-		})
+	r := startDemo(t, "--keep")
+	r.awaitOutput("it is restarted after")
+	_, commands, _ := strings.Cut(r.output, "Try in another terminal:")
+	out, err := exec.Command("sh", "-ec", commands).CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v: %s\n%s", err, commands, out)
 	}
+	expectAll(t, string(out), "Leader, ready", "COMMIT", "my-booking", "c007 LH007 107")
+
+	r.awaitOutput(" has been restarted as pid ")
+	_ = r.cmd.Process.Signal(syscall.SIGINT)
+	r.expectExit(0, 0)
 }
 
 // No child survives an interrupted demo. Except after SIGKILL, the demo also removes its data.
 func TestDemoInterrupted(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		args   []string
 		moment string
 		signal syscall.Signal
 		status int
 	}{
-		"Ctrl-C while databases start": {[]string{"--databases"}, "Starting", syscall.SIGINT, 1},
-		"Ctrl-C under load":            {nil, "clients book flights", syscall.SIGINT, 1},
-		"terminal closed":              {nil, "is killed with kill -9", syscall.SIGHUP, 1},
-		"kill -9":                      {[]string{"--databases"}, "clients book flights", syscall.SIGKILL, -1},
+		"Ctrl-C during the start": {"Starting", syscall.SIGINT, 1},
+		"Ctrl-C under load":       {"clients book flights", syscall.SIGINT, 1},
+		"terminal closed":         {"is killed with kill -9", syscall.SIGHUP, 1},
+		"kill -9":                 {"clients book flights", syscall.SIGKILL, -1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := startDemo(t, tc.args...)
+			r := startDemo(t)
 			r.awaitOutput(tc.moment)
 			_ = r.cmd.Process.Signal(tc.signal)
 			r.expectExit(tc.status, 0)

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/concordat-tx/concordat/internal/localcluster/database"
+	"github.com/concordat-tx/concordat/test/support/database"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
 )

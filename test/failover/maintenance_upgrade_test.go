@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/test/support/database"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/skip"

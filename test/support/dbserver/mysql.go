@@ -11,7 +11,7 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/concordat-tx/concordat/internal/localcluster/database"
+	"github.com/concordat-tx/concordat/test/support/database"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 

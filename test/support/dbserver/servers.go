@@ -1,4 +1,4 @@
-// Package dbserver starts private PostgreSQL, MariaDB and MySQL servers for tests, using internal/localcluster/database.
+// Package dbserver starts private PostgreSQL, MariaDB and MySQL servers for tests, using test/support/database.
 // It is not public: its API may change in any release. For a server that is not installed, it
 // returns a *skip.Missing.
 package dbserver
@@ -16,8 +16,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/test/support/database"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 

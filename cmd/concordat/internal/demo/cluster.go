@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
-	"github.com/concordat-tx/concordat/internal/localcluster/database"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
@@ -26,10 +25,10 @@ var participants = []string{seats, payments, profiles}
 
 // cluster is three coordinator nodes and three participants, each a child process.
 type cluster struct {
-	processes []*process // the nodes n1, n2 and n3, the participants and the database servers
+	processes []*process // the nodes n1, n2 and n3, and then the participants
 	nodes     *localcluster.Cluster
 	client    *client.Client
-	stores    map[string]store // by participant
+	stores    map[string]*store // by participant
 	relays    *localcluster.Relays
 	started   sync.WaitGroup // done when processes is complete
 	closers   []func() error
@@ -39,7 +38,7 @@ type cluster struct {
 // startCluster starts all processes with their data and logs in dir, waits for a leader and stores the initial
 // balances. On success the caller must call close.
 func startCluster(ctx context.Context, o Options, dir string) (*cluster, error) {
-	c := &cluster{stores: map[string]store{}}
+	c := &cluster{stores: map[string]*store{}}
 	if err := c.start(ctx, o, dir); err != nil {
 		return nil, errors.Join(err, c.close())
 	}
@@ -54,11 +53,6 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 	if localcluster.CanCutOff {
 		cfg.Proxy = c.relays.Listen
 	}
-	if o.Databases {
-		if cfg.Databases, err = c.startDatabases(ctx); err != nil {
-			return err
-		}
-	}
 	if c.nodes, err = localcluster.Start(ctx, cfg); err != nil {
 		return err
 	}
@@ -67,21 +61,18 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 		return err
 	}
 	c.closers = append(c.closers, c.client.Close)
-	var list []*process
+
 	for _, n := range c.nodes.Nodes {
-		list = append(list, &process{child: n.Process, name: n.ID, address: n.RPC, relays: c.relays})
+		c.processes = append(c.processes, &process{Process: n.Process, name: n.ID, address: n.RPC, relays: c.relays})
 	}
 	for _, name := range participants {
 		p := c.nodes.Participants[name]
-		list = append(list, &process{child: p.Process, name: name, address: p.Endpoint, relays: c.relays})
-		if c.stores[name] == nil {
-			c.stores[name] = &kvStore{participant: name, client: c.client}
-		}
+		c.processes = append(c.processes, &process{Process: p.Process, name: name, address: p.Endpoint, relays: c.relays})
+		c.stores[name] = &store{participant: name, client: c.client}
 		if err := c.stores[name].load(ctx, initialBalances(name)); err != nil {
 			return fmt.Errorf("load %s: %w", name, err)
 		}
 	}
-	c.processes = append(list, c.processes...)
 	return nil
 }
 
@@ -123,29 +114,16 @@ func (c *cluster) process(name string) (*process, error) {
 	return nil, rpc.Errorf(rpc.ReasonNotFound, "there is no process %q", name)
 }
 
-// process is a node, a participant or a database server.
+// process is a node or a participant.
 type process struct {
-	child
+	*localcluster.Process
 	name, address string
-	relays        *localcluster.Relays // nil for a database server
-	fault         string               // caused by the console; guarded by controls.mu
-}
-
-// child is what a localcluster.Process and a database server have in common.
-type child interface {
-	PID() int
-	Running() bool
-	Start() error
-	Kill() error
-	Pause() error
-	Resume() error
+	relays        *localcluster.Relays
+	fault         string // caused by the console; guarded by controls.mu
 }
 
 // restart starts a killed process on its data and returns when it accepts connections.
 func (p *process) restart(ctx context.Context) error {
-	if server, ok := p.child.(*database.Server); ok {
-		return server.Restart(ctx)
-	}
 	if err := p.Start(); err != nil {
 		return err
 	}
@@ -169,9 +147,7 @@ func (p *process) startFault(fault string) error {
 	case paused:
 		return p.Pause()
 	case cutOff:
-		if p.relays == nil {
-			return errors.New("a database server cannot be cut off, but its participant can")
-		} else if !localcluster.CanCutOff {
+		if !localcluster.CanCutOff {
 			return errors.New("cannot cut off a process in a cluster without relays")
 		}
 		p.relays.Cut(p.name)

@@ -23,7 +23,7 @@ const (
 	clients = 8
 	// bookFor is how long the clients book before the leader is killed, and again after it was restarted.
 	bookFor = 3 * time.Second
-	// startTimeout allows for the initialization of two database servers on a busy machine.
+	// startTimeout allows for starting six processes on a busy machine.
 	startTimeout = 3 * time.Minute
 	// stepTimeout bounds the failover and the audit.
 	stepTimeout = time.Minute
@@ -33,9 +33,8 @@ const (
 
 // Options holds the flags of 'concordat demo'.
 type Options struct {
-	Binary    string // the concordat program
-	Databases bool
-	Keep      bool // leave everything running until ctx ends
+	Binary string // the concordat program
+	Keep   bool   // leave everything running until ctx ends
 }
 
 // scenario runs the steps of the demo and prints each one.
@@ -119,7 +118,6 @@ func (s *scenario) printProcesses(ctx context.Context) error {
 	about := map[string]string{
 		"n1": "follower", "n2": "follower", "n3": "follower",
 		seats: "free seats per flight", payments: "customer accounts", profiles: "customer trips",
-		"postgres": "database of seats", "mariadb": "database of payments",
 	}
 	about[leader.name] = "leader"
 	for _, p := range s.processes {
@@ -231,11 +229,6 @@ func (s *scenario) printCommands(ctx context.Context) error {
 	s.printf("  %s", submit)
 	s.printf("  %s tx explain %s", s.Binary, mine.id)
 	s.printf("  %s kv get profiles booking/%s trips/%s", s.Binary, mine.id, mine.customer)
-	for _, name := range participants {
-		if db, ok := s.stores[name].(*sqlStore); ok {
-			s.printf("  %s", db.shell)
-		}
-	}
 	s.printf("  kill -9 %d  # %s, the leader; it is restarted after %s\n", leader.PID(), leader.name, downtime)
 	return nil
 }

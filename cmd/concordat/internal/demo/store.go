@@ -13,25 +13,14 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// store accesses the data of one participant.
-type store interface {
-	// load sets the balances before the first booking.
-	load(ctx context.Context, balances map[string]int64) error
-	// branch returns the payload for the participant's part of a booking.
-	branch(b booking) []byte
-	// read returns all balances, and the bookings with the given ids, or all bookings if ids is nil. No
-	// transaction may be running.
-	read(ctx context.Context, ids []string) (*contents, error)
-}
-
 // contents are a participant's data: balances by name, details of bookings by id.
 type contents struct {
 	balances map[string]int64
 	bookings map[string]string
 }
 
-// kvStore is the embedded key-value store.
-type kvStore struct {
+// store accesses the key-value store of one participant.
+type store struct {
 	participant string
 	client      *client.Client
 }
@@ -39,7 +28,8 @@ type kvStore struct {
 // bookingPrefix starts the key of every booking.
 const bookingPrefix = "booking/"
 
-func (s *kvStore) load(ctx context.Context, balances map[string]int64) error {
+// load sets the balances before the first booking.
+func (s *store) load(ctx context.Context, balances map[string]int64) error {
 	var ops []kvop.Op
 	for name, amount := range balances {
 		ops = append(ops, kvop.Op{Kind: kvop.Put, Key: name, Value: kvop.Number(amount)})
@@ -53,7 +43,8 @@ func (s *kvStore) load(ctx context.Context, balances map[string]int64) error {
 	return err
 }
 
-func (s *kvStore) branch(b booking) []byte {
+// branch returns the payload for the participant's part of a booking.
+func (s *store) branch(b booking) []byte {
 	name, amount := b.change(s.participant)
 	return kvop.Encode([]kvop.Op{
 		{Kind: kvop.Add, Key: name, Delta: amount, Min: new(int64)},
@@ -61,7 +52,9 @@ func (s *kvStore) branch(b booking) []byte {
 	})
 }
 
-func (s *kvStore) read(ctx context.Context, ids []string) (*contents, error) {
+// read returns all balances, and the bookings with the given ids, or all bookings if ids is nil. No transaction may be
+// running.
+func (s *store) read(ctx context.Context, ids []string) (*contents, error) {
 	var items []*pb.KeyValue
 	if ids == nil {
 		for last, more := "", true; more; {
