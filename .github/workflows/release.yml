@@ -1,10 +1,11 @@
-# A tag builds, signs and uploads a release. A manual run is a dry run: it builds the same files and stops.
+# A tag runs the gate, and then signs and uploads a release or a release candidate.
+# A manual run is a dry run: it builds the same files and stops.
 # docs/CONTRIBUTING.md lists the accounts and secrets.
 name: release
 
 on:
   push:
-    tags: ["v[0-9]+.[0-9]+.[0-9]+"]
+    tags: ["v[0-9]+.[0-9]+.[0-9]+", "v[0-9]+.[0-9]+.[0-9]+-rc.[0-9]+"]
   workflow_dispatch:
 
 permissions:
@@ -12,8 +13,12 @@ permissions:
 
 env:
   MAVEN_PUBLISHER: https://central.sonatype.com/api/v1/publisher
+  PRERELEASE: ${{ contains(github.ref_name, '-rc.') }}
 
 jobs:
+  gate:
+    uses: ./.github/workflows/check.yml
+
   # This job runs the build tools of four languages, so it gets no secrets.
   build:
     runs-on: ubuntu-latest
@@ -40,9 +45,14 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: { name: build, path: bin/release }
 
+  # Every upload depends on this job, so nothing is published unless the gate has passed on this commit.
   sign:
     if: github.event_name == 'push'
-    needs: build
+    needs: [gate, build]
+    permissions:
+      contents: read
+      id-token: write
+      attestations: write
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
@@ -55,6 +65,8 @@ jobs:
       - run: make release STEPS='sign checksums'
         env:
           RELEASE_GPG_KEY: ${{ secrets.RELEASE_GPG_KEY }}
+      - uses: actions/attest-build-provenance@v3
+        with: { subject-checksums: bin/release/checksums.txt }
       - uses: actions/upload-artifact@v4
         with: { name: release, path: bin/release }
 
@@ -128,8 +140,9 @@ jobs:
       - run: |
           registry=$(npm config get registry)
           npm config set "${registry#https:}:_authToken" "$TOKEN"
-          npm publish --provenance --access public "./concordat-${GITHUB_REF_NAME#v}.tgz"
+          npm publish --provenance --access public --tag "$DIST_TAG" "./concordat-${GITHUB_REF_NAME#v}.tgz"
         env:
+          DIST_TAG: ${{ env.PRERELEASE == 'true' && 'next' || 'latest' }}
           TOKEN: ${{ secrets.NPM_TOKEN }}
 
   image-and-chart:
@@ -163,7 +176,7 @@ jobs:
       - run: sed 's|^|HEAD:refs/tags/|' bin/release/go-tags.txt | xargs git push --atomic origin
       - run: |
           changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
-          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See the [changelog]($changelog)." bin/release/*
+          gh release create "$GITHUB_REF_NAME" --verify-tag --prerelease="$PRERELEASE" --notes "See the [changelog]($changelog)." bin/release/*
         env:
           GH_TOKEN: ${{ github.token }}
 

@@ -33,7 +33,7 @@ func releaseVersion(t *testing.T) string {
 // A release has these files and their checksums. Each package has its code and the one version.
 func TestReleaseFiles(t *testing.T) {
 	version := releaseVersion(t)
-	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.Replace(version, "-SNAPSHOT", ".dev0", 1),
+	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.NewReplacer("-SNAPSHOT", ".dev0", "-rc.", "rc").Replace(version),
 		"DEBIAN", strings.Replace(version, "-", "~", 1)).Replace
 	checks := map[string]string{ // a command for the file $f
 		"concordat_VERSION_amd64.deb":          `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN amd64"`,
@@ -191,6 +191,8 @@ func TestVersion(t *testing.T) {
 		{"CHANGELOG.md", "sed -i.old s/1.2.3/1.2.3-SNAPSHOT/ sdk/java/pom.xml sdk/java/core/pom.xml", "1.2.3-SNAPSHOT\n"},
 		{"", "git tag v1.2.3 && git -c user.name=test -c user.email= commit -qm later --allow-empty", "differs from v1.2.3"},
 		{"", "git tag v1.2.3 && git tag sdk/go/v1.2.3", "1.2.3\n"},
+		{"", "sed -i s/1.2.3/1.2.3-rc.1/ $(git ls-files) && git -c user.name=test -c user.email= commit -qam rc && git tag v1.2.3-rc.1", "1.2.3-rc.1\n"},
+		{"", "echo not published yet >>CHANGELOG.md && git tag v1.2.3", "call Concordat unpublished: CHANGELOG.md"},
 		{"", "git tag v1.2.4", "has the tag v1.2.4"},
 		{"", "git tag v1.2.3 && touch new", "differs from v1.2.3"},
 	}

@@ -2,7 +2,9 @@ package sdk
 
 import (
 	"flag"
+	"os"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"testing"
@@ -10,23 +12,50 @@ import (
 
 var releaseDir = flag.String("release", "", "the absolute path of the directory that 'make release' has filled")
 
-// installFromRelease has, for each tutorial, old and new pairs that take its library from $RELEASE instead of a clone.
-var installFromRelease = map[string][]string{
+// installation says how a tutorial gets its library. The tests never use a registry, which lacks the code under test.
+type installation struct {
+	// inPage matches the commands of the page, both before and after .ci/set-version has switched them to the registries.
+	inPage string
+	// fromClone and fromRelease replace those commands. They take the library from $CLONE or from the files in $RELEASE.
+	fromClone, fromRelease string
+}
+
+var installations = map[string]installation{
 	"go": {
-		"go mod init", `tar -xzf "$RELEASE"/concordat-go-*.tar.gz && go mod init`,
-		`"$CLONE/sdk/go"`, "./concordat-go",
+		inPage:    `(go mod edit -replace .*\n)?go mod edit -require`,
+		fromClone: `go mod edit -replace github.com/concordat-tx/concordat/sdk/go="$CLONE/sdk/go" -require`,
+		fromRelease: `tar -xzf "$RELEASE"/concordat-go-*.tar.gz
+			go mod edit -replace github.com/concordat-tx/concordat/sdk/go=./concordat-go -require`,
 	},
-	// The local repository starts empty, so that Maven cannot find jars that were installed from a clone.
 	"java": {
-		`(cd "$CLONE/sdk/java" && mvn -q install -DskipTests)`,
-		`export MAVEN_OPTS="${MAVEN_OPTS:-} -Dmaven.repo.local=$PWD/repository"
-		(mkdir repository && cd repository && jar -xf "$RELEASE"/concordat-maven-*.zip)`,
+		inPage:    `(\(cd "\$CLONE.*\n)?mkdir -p src/main/java`,
+		fromClone: `(cd "$CLONE/sdk/java" && mvn -q install -DskipTests) && mkdir -p src/main/java`,
+		// The local repository starts empty, so that Maven cannot find jars that were installed from a clone.
+		fromRelease: `export MAVEN_OPTS="${MAVEN_OPTS:-} -Dmaven.repo.local=$PWD/repository"
+			(mkdir repository && cd repository && jar -xf "$RELEASE"/concordat-maven-*.zip) && mkdir -p src/main/java`,
 	},
-	"python": {`"$CLONE/sdk/python"`, `"$RELEASE"/concordat_tx-*.whl`},
+	"python": {
+		inPage:      `"\$CLONE/sdk/python"|concordat-tx==\S+`,
+		fromClone:   `"$CLONE/sdk/python"`,
+		fromRelease: `"$RELEASE"/concordat_tx-*.whl`,
+	},
 	"typescript": {
-		`make -C "$CLONE/sdk/typescript"`, "",
-		`"$CLONE/sdk/typescript/concordat.tgz"`, `"$RELEASE"/concordat-[0-9]*.tgz`,
+		inPage:      `(make -C .*\n)?npm init -y && npm pkg set type=module\nnpm install \S+`,
+		fromClone:   `make -C "$CLONE/sdk/typescript" && npm init -y && npm pkg set type=module && npm install "$CLONE/sdk/typescript/concordat.tgz"`,
+		fromRelease: `npm init -y && npm pkg set type=module && npm install "$RELEASE"/concordat-[0-9]*.tgz`,
 	},
+}
+
+// installCommands returns the commands with which a tutorial installs its library.
+func installCommands(t *testing.T, language string) string {
+	t.Helper()
+	page, err := os.ReadFile(filepath.Join(Root(), "docs/start", language+".md"))
+	must(t, err)
+	commands := regexp.MustCompile(installations[language].inPage).Find(page)
+	if commands == nil {
+		t.Fatalf("nothing in the tutorial matches %s", installations[language].inPage)
+	}
+	return string(commands)
 }
 
 // Each tutorial works in an empty directory, with the program and the library from the files of a release.
@@ -41,7 +70,8 @@ func TestReleaseTutorial(t *testing.T) {
 
 	for _, language := range languageNames() {
 		t.Run(language, func(t *testing.T) {
-			followTutorial(t, language, t.TempDir(), slices.Concat(unpackProgram, installFromRelease[language]))
+			unpackLibrary := []string{installCommands(t, language), installations[language].fromRelease}
+			followTutorial(t, language, t.TempDir(), slices.Concat(unpackProgram, unpackLibrary))
 		})
 	}
 }

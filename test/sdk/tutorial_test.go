@@ -31,8 +31,11 @@ func TestTutorial(t *testing.T) {
 			_, err := build(language)
 			must(t, err)
 
-			useBuiltProgram := []string{"make build\n", "", "$PWD/bin:", cluster.Program("") + ":"}
-			followTutorial(t, language, Root(), useBuiltProgram)
+			install := []string{"make build\n", "", "$PWD/bin:", cluster.Program("") + ":"}
+			if commands := installCommands(t, language); !strings.Contains(commands, "$CLONE") {
+				install = append(install, commands, installations[language].fromClone)
+			}
+			followTutorial(t, language, Root(), install)
 		})
 	}
 }
