@@ -1,5 +1,5 @@
-# Runs the parts of .ci/check and .ci/soak, which source this file. A failed part does not stop the others, so that one
-# failure does not hide the next. Nothing is retried.
+# Runs the parts of .ci/check, .ci/soak and .ci/bench-targets, which source this file. A failed part does not stop the
+# others, so that one failure does not hide the next. Nothing is retried.
 
 minutes() { printf '%dm%02ds' $(($1 / 60)) $(($1 % 60)); }
 
@@ -13,10 +13,33 @@ show_failure() {
 	grep -m 5 -E '^FAIL\s' "$log"
 }
 
+# run_part NAME runs every command of the function part_NAME, and fails if any has failed. Do not call it in a condition,
+# where bash ignores the trap.
+run_part() (
+	failed=0
+	set -o errtrace
+	trap 'failed=1' ERR
+	"part_$1"
+	exit $failed
+)
+
+# check_part_names NAME... exits unless there is a function part_NAME for each name.
+check_part_names() {
+	local part
+	for part; do
+		if ! declare -F "part_$part" >/dev/null; then
+			echo "There is no part named $part. The parts are: $(all_parts)" >&2
+			exit 2
+		fi
+	done
+}
+
+all_parts() { declare -F | sed -n 's/^declare -f part_//p' | xargs; }
+
 # run_parts PART... runs each part, prints each one's result, time and log, and fails if any has failed. The logs go to
 # the directory $logs. Do not call it in a condition, where bash ignores a trap of ERR.
 #
-# The caller defines two functions: `run_part PART`, and `repeat_command PART...`, which prints how to run them again.
+# The caller defines `repeat_command PART...`, which prints how to run parts again, and may redefine run_part.
 run_parts() {
 	local part began status result failures=()
 	mkdir -p "$logs" || exit

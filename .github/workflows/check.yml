@@ -4,12 +4,13 @@ on:
   pull_request:
   push:
     branches: [main]
+  workflow_call: # from the release workflow
 
 permissions:
   contents: read
 
 jobs:
-  # A pull request within one library runs only that library's parts. A push to main runs all.
+  # A pull request that changes only pages, or only one library, runs the parts that it can break. A push runs all.
   # The TypeScript library is tested on the oldest Node that it supports, and on an LTS release.
   # Each part runs on Debian 12 and 13, which have different versions of PostgreSQL and MariaDB.
   parts:
@@ -61,6 +62,8 @@ jobs:
       - run: make SKIPPED= ${{ matrix.part }}
 
   macos:
+    needs: parts
+    if: contains(fromJSON(needs.parts.outputs.list).*.part, 'demo')
     runs-on: macos-latest
     timeout-minutes: 20
     steps:
@@ -79,4 +82,4 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 5
     steps:
-      - run: test '${{ needs.part.result }} ${{ needs.macos.result }}' = 'success success'
+      - run: grep -xE 'success (success|skipped)' <<<'${{ needs.part.result }} ${{ needs.macos.result }}'

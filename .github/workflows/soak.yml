@@ -3,15 +3,43 @@ name: soak
 on:
   schedule:
     - cron: "17 2 * * *"
-  workflow_dispatch:
+  workflow_dispatch: # runs every part, as a release requires
+    inputs:
+      short:
+        description: Run each part in its short form
+        type: boolean
 
 permissions:
   contents: read
 
 jobs:
-  soak:
+  parts:
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 5
+    outputs:
+      list: ${{ steps.parts.outputs.list }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: parts
+        shell: bash # with pipefail
+        env:
+          SHORT: ${{ github.event_name == 'schedule' && '1' || '' }}
+        # The seeds are consecutive, so that seven nightly runs cover every variant.
+        run: |
+          list=$(make soak LIST=1 SEED="$GITHUB_RUN_NUMBER" | jq --raw-input --null-input --compact-output '[inputs]')
+          echo "list=$list" >>"$GITHUB_OUTPUT"
+
+  part:
+    name: ${{ matrix.part }}
+    needs: parts
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.list) }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
     container:
       image: golang:1.26-bookworm # as root on Debian, the targets install what they need
       # chaos needs network namespaces and loop devices, and kubernetes needs control groups of its own
@@ -31,11 +59,13 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make soak SHORT=1 SEED=${{ github.run_number }} # consecutive seeds, so that a week has every variant
+      - run: make soak PARTS=${{ matrix.part }} SEED="$GITHUB_RUN_NUMBER"
+        env:
+          SHORT: ${{ (github.event_name == 'schedule' || inputs.short) && '1' || '' }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: soak-logs
+          name: soak-${{ matrix.part }}
           path: bin/soak
 
   govulncheck:

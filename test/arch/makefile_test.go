@@ -6,7 +6,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 )
@@ -29,7 +28,7 @@ func TestQuotedTargetsExist(t *testing.T) {
 	all := sources(t)
 	var definitions string
 	for _, s := range all {
-		if filepath.Base(s.path) == "Makefile" || s.path == ".ci/soak" {
+		if filepath.Base(s.path) == "Makefile" || s.path == ".ci/soak" || s.path == ".ci/bench-targets" {
 			definitions += s.text
 		}
 	}
@@ -81,13 +80,11 @@ func TestSevenShortSoaksRunEverySuite(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// This form of the script prints its parts instead of running them.
-	printParts := strings.Replace(string(script), `run_parts "${parts[@]}"`, `echo "${parts[@]}"`, 1)
 
 	runs := map[string]int{}
 	for seed := 100; seed < 107; seed++ {
-		soak := exec.Command("bash", "-c", printParts, root+"/.ci/soak")
-		soak.Env = []string{"PATH=" + os.Getenv("PATH"), fmt.Sprint("TEST_SEED=", seed), "SLOW=none", "SHORT=1"}
+		soak := exec.Command(root + "/.ci/soak")
+		soak.Env = []string{"PATH=" + os.Getenv("PATH"), fmt.Sprint("TEST_SEED=", seed), "SLOW=none", "SHORT=1", "LIST=1"}
 		out, err := soak.Output()
 		if err != nil {
 			t.Fatal(err)
@@ -97,10 +94,9 @@ func TestSevenShortSoaksRunEverySuite(t *testing.T) {
 		}
 	}
 
-	onlyInFull := regexp.MustCompile(`(?m)^measurements=\((.*)\)`).FindSubmatch(script)[1]
 	for _, match := range regexp.MustCompile(`(?m)^part_([\w-]+)\(`).FindAllSubmatch(script, -1) {
 		part := string(match[1])
-		if runs[part] == 0 && !slices.Contains(strings.Fields("test fuzz "+string(onlyInFull)), part) {
+		if onlyInFull := part == "test" || part == "fuzz"; runs[part] == 0 && !onlyInFull {
 			t.Errorf("no short soak runs the part %s", part)
 		}
 	}
@@ -130,13 +126,15 @@ func TestGateContinuesAfterAFailure(t *testing.T) {
 	}
 }
 
-// Only a change that stays within one library may leave out parts of the gate.
+// Only a change of pages, or within one library, may leave out parts of the gate.
 func TestAffectedParts(t *testing.T) {
 	script, err := filepath.Abs(root + "/.ci/affected")
 	if err != nil {
 		t.Fatal(err)
 	}
-	const commitFiles = `git init -q; git commit -q --allow-empty -m base
+	const commitFiles = `git init -q; mkdir -p fsm test/failover
+		echo '"../docs/protocol.md"' >fsm/a_test.go; echo '"backup" + ".md"' >test/failover/a_test.go
+		git add .; git commit -q -m base
 		for file in $FILES; do mkdir -p "$(dirname $file)"; touch $file; done
 		git add .; git commit -q --allow-empty -m change`
 
@@ -145,7 +143,10 @@ func TestAffectedParts(t *testing.T) {
 		"sdk/go/doc.go":                        "test test-databases test-go lint race",
 		"sdk/java/pom.xml sdk/python/Makefile": "every part",
 		"sdk/java/pom.xml test/sdk/java.go":    "every part",
-		"CHANGELOG.md":                         "every part",
+		"CHANGELOG.md docs/unread.md":          "test-arch",
+		"docs/protocol.md":                     "test test-arch",
+		"docs/backup.md":                       "test-arch test-databases",
+		"docs/unread.md fsm/run.go":            "every part",
 		"":                                     "every part",
 	} {
 		cmd := exec.Command("sh", "-ec", commitFiles+`; "$0" HEAD~ every part`, script)

@@ -1,5 +1,5 @@
 // What the middleware and a wrapped pool cost a service that runs one query, for requests without a transaction.
-// The PG* variables name a database that has an agent. `make soak PARTS=overhead` starts one.
+// The PG* variables name a database that has an agent. `make bench-targets PARTS=overhead` starts one.
 
 import assert from "node:assert/strict";
 import { fork } from "node:child_process";
