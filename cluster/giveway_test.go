@@ -2,11 +2,13 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -175,6 +177,10 @@ func TestLeaderStaysUnlessAMajorityIsHealthier(t *testing.T) {
 			c.delayWrites(5*time.Second, followers[0])
 			c.slowDisk(leader)
 		}},
+		{"the followers cannot reach each other", 3, func(c *impairable, leader *testNode, followers []*testNode) {
+			c.separate(followers[0], followers[1])
+			c.slowDisk(leader)
+		}},
 		{"only two of five are healthy", 5, func(c *impairable, leader *testNode, followers []*testNode) {
 			c.delayWrites(slowWrite, leader, followers[0], followers[1])
 		}},
@@ -286,5 +292,41 @@ func TestStuckLeaderIsNamedUntilItRecovers(t *testing.T) {
 		c.awaitImpairment("the log of the leader " + leader.id + " has been stuck")
 		c.delays.Clear()
 		eventually.Within(t, waitLimit/2, "no report", func() bool { return c.impairments() == "" })
+	})
+}
+
+// A delayed notice of an earlier term, or one from a node that does not lead, must not start an election.
+func TestOnlyTheCurrentLeaderCanGiveWay(t *testing.T) {
+	withImpairable(t, 3, nil, func(t *testing.T, c *impairable) {
+		leader := c.leader()
+		term := leader.term()
+		for sender, noticeTerm := range map[*testNode]uint64{leader: term - 1, c.follower(): term} {
+			sender.replica.trans.GiveWay(noticeTerm, 0)
+			for _, to := range c.others(sender) {
+				req := &raft.AppendEntriesRequest{Term: noticeTerm} // the transport sends the notice in its place
+				_ = sender.replica.trans.AppendEntries(raft.ServerID(to.id), raft.ServerAddress(to.id), req, new(raft.AppendEntriesResponse))
+			}
+		}
+
+		if c.commitsDuring(5 * time.Second); !leader.replica.leads(term) {
+			t.Errorf("the leader of term %d was replaced", term)
+		}
+	})
+}
+
+// A stalled reader of the log can delay the exit after a fatal error. The node must not count towards a majority then.
+func TestFailedNodeAcknowledgesNothing(t *testing.T) {
+	delayExit := func(cfg *Config) { cfg.Fatal = func(error) {} }
+	withImpairable(t, 3, delayExit, func(t *testing.T, c *impairable) {
+		leader := c.leader()
+		failed := c.follower().replica
+		failed.fail.report(errors.New("the data directory is an older copy"))
+		synctest.Wait()
+
+		before := failed.raft.Load().LastIndex()
+		if c.commitsDuring(time.Second) == 0 || failed.raft.Load().LastIndex() != before {
+			t.Errorf("after entry %d, the log ends at %d on the failed node, and at %d on the leader",
+				before, failed.raft.Load().LastIndex(), leader.replica.raft.Load().LastIndex())
+		}
 	})
 }

@@ -3,8 +3,10 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -188,6 +190,9 @@ func (r *Replica) answerHealthCheck(term uint64, selfTest bool) (transport.Healt
 		if err := r.selfTest(transportTimeout); err != nil {
 			return transport.Health{}, err
 		}
+		if !r.reachesMajorityWithoutLeader() {
+			return transport.Health{}, errors.New("the node cannot reach enough voters to win an election")
+		}
 	}
 
 	reply := transport.Health{LastIndex: r.raft.Load().LastIndex(), SlowWrite: h.writes.Read().LastSlow}
@@ -197,6 +202,28 @@ func (r *Replica) answerHealthCheck(term uint64, selfTest bool) (transport.Healt
 		reply.LeaderUnreachable = h.leaderAPI.lasted
 	}
 	return reply, nil
+}
+
+// reachesMajorityWithoutLeader reports whether this follower and the other followers that it can connect to form a
+// majority of the voters.
+func (r *Replica) reachesMajorityWithoutLeader() bool {
+	leader := r.leader()
+	followers := slices.DeleteFunc(r.voters(), func(m Member) bool { return m.memberID() == leader })
+	reached := make(chan bool, len(followers))
+	for _, m := range followers {
+		go func() { reached <- m.ID == r.cfg.NodeID || r.trans.CanConnect(m.memberID(), r.health.checkEvery) }()
+	}
+
+	missing := quorumWith(followers)
+	for range followers {
+		if <-reached {
+			missing--
+		}
+		if missing == 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // checkFollowers starts the health checks that are due, and forgets the nodes that are not among followers.

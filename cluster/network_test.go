@@ -24,10 +24,11 @@ type network struct {
 	listeners map[string]*listener
 	conns     map[net.Conn]link // includes closed ones
 	cut       map[string]bool   // addresses that are cut off from all others
+	broken    map[link]bool
 }
 
 func newNetwork() *network {
-	return &network{listeners: map[string]*listener{}, conns: map[net.Conn]link{}, cut: map[string]bool{}}
+	return &network{listeners: map[string]*listener{}, conns: map[net.Conn]link{}, cut: map[string]bool{}, broken: map[link]bool{}}
 }
 
 type listener struct {
@@ -60,7 +61,8 @@ func (n *network) listen(address string) net.Listener {
 func (n *network) dial(ctx context.Context, ends link) (net.Conn, error) {
 	client, server := net.Pipe()
 	n.mu.Lock()
-	l, cut := n.listeners[ends.to], n.cut[ends.from] || n.cut[ends.to]
+	l := n.listeners[ends.to]
+	cut := n.cut[ends.from] || n.cut[ends.to] || n.broken[ends]
 	n.conns[client] = ends
 	n.mu.Unlock()
 	switch {
@@ -106,6 +108,16 @@ func (n *network) isolate(node *testNode, cut bool) {
 			conn.Close()
 		}
 	}
+}
+
+// separate partitions two nodes from each other. Both still reach the other nodes.
+func (n *network) separate(a, b *testNode) {
+	n.mu.Lock()
+	n.broken[link{a.address, b.address}] = true
+	n.broken[link{b.address, a.address}] = true
+	n.mu.Unlock()
+	n.reset(a, b)
+	n.reset(b, a)
 }
 
 // reset closes the connections that one node has opened to another.

@@ -75,6 +75,10 @@ func (r *Replica) open() error {
 			return err
 		}
 	}
+
+	// Config.Fatal may need a moment to write the error. The node must not vote or acknowledge entries meanwhile (P15).
+	context.AfterFunc(r.fail.dead, func() { _ = r.trans.Close() })
+
 	r.tasks.Go(func() {
 		if r.awaitCluster() {
 			r.probeLoop()

@@ -115,7 +115,11 @@ type Dir struct {
 	path string
 	lock *flock.Flock
 
-	mu       sync.Mutex // guards the fields below and their files
+	// Each of these serializes the updates of one file. Readers do not take them, so that a node with a hung disk can
+	// still report its status.
+	updatingIdentity, updatingPeers sync.Mutex
+
+	mu       sync.Mutex // guards the fields below, and is never held during I/O
 	identity Identity
 	peers    map[string]Peer
 }
@@ -254,17 +258,20 @@ func (d *Dir) PruneStarts() error {
 
 // Update atomically changes the identity. change must not call d or modify the elements of a slice.
 func (d *Dir) Update(change func(*Identity)) error {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	next := d.identity
-	if change(&next); reflect.DeepEqual(next, d.identity) {
+	d.updatingIdentity.Lock()
+	defer d.updatingIdentity.Unlock()
+	next := d.Identity()
+	if change(&next); reflect.DeepEqual(next, d.Identity()) {
 		return nil
 	}
-	err := writeJSON(d.File(NodeFile), next)
-	if err == nil {
-		d.identity = next
+	if err := writeJSON(d.File(NodeFile), next); err != nil {
+		return err
 	}
-	return err
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.identity = next
+	return nil
 }
 
 // Peer returns the record of a peer, or the zero value if there is none.
@@ -277,19 +284,24 @@ func (d *Dir) Peer(id string) Peer {
 // UpdatePeer atomically replaces a peer's record with the result of change, which must not call d. It writes
 // nothing if the record is unchanged.
 func (d *Dir) UpdatePeer(id string, change func(old Peer) Peer) error {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	next := change(d.peers[id])
-	if next == d.peers[id] {
+	d.updatingPeers.Lock()
+	defer d.updatingPeers.Unlock()
+	old := d.Peer(id)
+	next := change(old)
+	if next == old {
 		return nil
 	}
-	peers := maps.Clone(d.peers)
+
+	peers := maps.Clone(d.peers) // only this method replaces the map
 	peers[id] = next
-	err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers})
-	if err == nil {
-		d.peers = peers
+	if err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers}); err != nil {
+		return err
 	}
-	return err
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.peers = peers
+	return nil
 }
 
 // RandomID returns 16 random bytes in hex.

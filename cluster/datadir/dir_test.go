@@ -6,7 +6,9 @@ import (
 	"path/filepath"
 	"reflect"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 )
 
 // FuzzDataDir opens a directory with arbitrary node.json and peers.json. Open must either fail with an error
@@ -102,5 +104,42 @@ func TestStartsContains(t *testing.T) {
 		if got := s.Contains(tc.number, tc.id); got != tc.want {
 			t.Errorf("Contains(%d, %q) = %v, want %v", tc.number, tc.id, got, tc.want)
 		}
+	}
+}
+
+// The status of a node, its alerts and its state machine all use the identity, so a hung write must not block them.
+func TestHungWriteBlocksNoReader(t *testing.T) {
+	d, err := Open(t.TempDir(), "n1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+
+	// Opening a named pipe for writing blocks until it has a reader.
+	pipe := d.File(PeersFile) + ".tmp"
+	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _, _ = os.ReadFile(pipe) }()
+
+	writing := make(chan struct{})
+	go d.UpdatePeer("n2", func(Peer) Peer {
+		close(writing)
+		return Peer{Incarnation: "new"}
+	})
+	<-writing
+
+	read := make(chan Peer, 1)
+	go func() {
+		_ = d.SetClusterID(d.Identity().ClusterID) // as the state machine does; it changes nothing
+		read <- d.Peer("n2")
+	}()
+	select {
+	case peer := <-read:
+		if peer != (Peer{}) {
+			t.Errorf("%+v is visible before it is durable", peer)
+		}
+	case <-time.After(10 * time.Second):
+		t.Error("the readers wait for the disk")
 	}
 }

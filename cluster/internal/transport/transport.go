@@ -222,6 +222,16 @@ func (t *Transport) Probe(id string, timeout time.Duration) error {
 	return conn.Close()
 }
 
+// CanConnect reports whether a member accepts a connection. Unlike Probe, it does not record the commit indexes, so it
+// normally causes no write.
+func (t *Transport) CanConnect(id string, timeout time.Duration) bool {
+	conn, err := t.layer.dialMember(id, timeout, false)
+	if err == nil {
+		_ = conn.Close()
+	}
+	return err == nil
+}
+
 // MaxVersionOf returns the highest cluster version that a member supported in its latest handshake, or 0.
 func (t *Transport) MaxVersionOf(id string) uint32 { return t.layer.latestHello(id).MaxVersion }
 
