@@ -130,9 +130,8 @@ var generationChecks = []Check{
 			t.newLeader(true)
 			t.newPrepared()
 			asked := t.cluster.inquiries(b)
-			if t.cfg.skipReason(inquiries) == "" { // an earlier inquiry must not get the ABORT
-				t.awaitNextInquiries()
-			}
+			// An earlier inquiry must not get the ABORT.
+			t.awaitNextInquiries()
 			t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
 			t.sleep(t.cfg.Silence)
 			if now := t.cluster.inquiries(b); now > asked+1 { // one may have been in flight

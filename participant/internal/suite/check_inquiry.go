@@ -28,10 +28,9 @@ var inquiryChecks = []Check{
 		"after voting PREPARED, a participant must not decide alone: the others may have committed", func(t *checkRun) {
 			kept, undone := t.newPrepared(), t.newPrepared()
 			t.staysPrepared(kept, t.cfg.Silence)
-			if t.cfg.skipReason(inquiries) == "" { // inquiries prove that a slow participant had time to act
-				t.awaitNextInquiries()
-				t.prepare(kept)
-			}
+			// Inquiries prove that a slow participant had time to act.
+			t.awaitNextInquiries()
+			t.prepare(kept)
 			t.prepare(undone)
 			t.commit(kept)
 		}},
