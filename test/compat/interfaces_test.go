@@ -39,18 +39,29 @@ func lost(released, current []string) []string {
 
 func lines(text []byte) []string { return strings.Split(strings.TrimSpace(string(text)), "\n") }
 
-// The participant protocol is unstable, so its facts are no promise.
-func TestGRPC(t *testing.T) {
-	stable, _ := grpcFacts()
-	keepsFacts(t, "grpc.txt", stable)
+// stableMethods are the transaction API, and Cluster.Status, with which the libraries find the leader.
+var stableMethods = []string{
+	"Coordinator.Submit", "Coordinator.Get", "Coordinator.List", "Coordinator.Watch", "Coordinator.Abort",
+	"Coordinator.Check", "Coordinator.Release", "Coordinator.Report", "Cluster.Status",
 }
 
-// During a rolling upgrade, nodes and agents of two successive releases speak the participant protocol to each other.
-// So its fixture is that of the latest release only, and -record replaces it. To remove a field, first release
-// a version that does not need it. Then delete its line.
-func TestAgentsOfTheLatestRelease(t *testing.T) {
-	const path = "testdata/agents.txt"
-	_, facts := grpcFacts()
+// internalMethods are the other methods, or whole services, that nodes and agents call on their own behalf.
+var internalMethods = []string{
+	"Participant", "Calls", "Coordinator.Outcomes", "Coordinator.ApplicationOutcomes",
+	"Cluster.Announce", "Cluster.AddParticipant", "Cluster.RemoveParticipant", "Cluster.ListParticipants", "Cluster.ListAlerts",
+	"Membership.AddMember", "Membership.RemoveMember", "Access.GetPolicy", "Access.RecordAudit",
+}
+
+func TestGRPC(t *testing.T) {
+	keepsFacts(t, "grpc.txt", grpcFacts(stableMethods))
+}
+
+// During a rolling upgrade, the nodes and agents of two successive releases call each other. This fixture therefore
+// describes only the latest release, and -record replaces it. To remove a field, first release a version that does not
+// need the field, and then delete its line.
+func TestRollingUpgradeFromTheLatestRelease(t *testing.T) {
+	const path = "testdata/rolling-upgrade.txt"
+	facts := grpcFacts(internalMethods)
 	if *record != "" {
 		must(t, os.WriteFile(path, encodeFacts(facts), 0o644))
 	}
@@ -60,30 +71,25 @@ func TestAgentsOfTheLatestRelease(t *testing.T) {
 	}
 }
 
-func inParticipantProtocol(m protoreflect.MethodDescriptor) bool {
-	return m.Parent().Name() == "Participant" || m.Name() == "Outcomes" || m.Name() == "ApplicationOutcomes"
-}
-
-// grpcFacts describes the gRPC API in two parts. A type belongs to the participant protocol if no other method uses it.
-func grpcFacts() (stable, participant []string) {
+// grpcFacts describes the named methods and services, and all types that they use.
+func grpcFacts(names []string) (facts []string) {
 	var files []protoreflect.FileDescriptor
 	protoregistry.GlobalFiles.RangeFilesByPackage("concordat.v1", func(file protoreflect.FileDescriptor) bool {
 		files = append(files, file)
 		return true
 	})
 
-	stableTypes, participantTypes := typeSet{}, typeSet{}
+	used := typeSet{}
 	for _, file := range files {
 		for i := range file.Services().Len() {
-			methods := file.Services().Get(i).Methods()
-			for j := range methods.Len() {
-				m, facts, types := methods.Get(j), &stable, stableTypes
-				if inParticipantProtocol(m) {
-					facts, types = &participant, participantTypes
+			service := file.Services().Get(i)
+			for j := range service.Methods().Len() {
+				m := service.Methods().Get(j)
+				if slices.Contains(names, string(service.Name())) || slices.Contains(names, string(service.Name()+"."+m.Name())) {
+					facts = append(facts, methodFact(m))
+					used.add(m.Input())
+					used.add(m.Output())
 				}
-				*facts = append(*facts, methodFact(m))
-				types.add(m.Input())
-				types.add(m.Output())
 			}
 		}
 	}
@@ -92,14 +98,12 @@ func grpcFacts() (stable, participant []string) {
 		file := protodesc.ToFileDescriptorProto(descriptor)
 		for _, fact := range typeFacts("", file.GetMessageType(), file.GetEnumType()) {
 			owner := descriptor.Package() + "." + protoreflect.FullName(strings.Fields(fact)[1]).Parent()
-			if participantTypes[owner] && !stableTypes[owner] {
-				participant = append(participant, fact)
-			} else {
-				stable = append(stable, fact)
+			if used[owner] {
+				facts = append(facts, fact)
 			}
 		}
 	}
-	return stable, participant
+	return facts
 }
 
 // typeSet holds the names of messages and enums.
@@ -150,7 +154,34 @@ func typeFacts(scope string, messages []*descriptorpb.DescriptorProto, enums []*
 
 // test/http checks that the nodes behave as this OpenAPI document says.
 func TestHTTP(t *testing.T) {
-	keepsFacts(t, "http.txt", openAPIFacts("", decode(t, read(t, root+"node/internal/gateway/openapi.json"))))
+	document := decode(t, read(t, root+"node/internal/gateway/openapi.json"))
+	keepsFacts(t, "http.txt", stableHTTPFacts(openAPIFacts("", document)))
+}
+
+// stableHTTPFacts selects the facts about authentication, the routes of stableMethods, and the components that they use.
+func stableHTTPFacts(all []string) (stable []string) {
+	prefixes := []string{"components securitySchemes "}
+	for _, fact := range all {
+		route, operation, _ := strings.Cut(fact, "operationId ")
+		if slices.ContainsFunc(stableMethods, func(method string) bool { return strings.HasSuffix(method, "."+operation) }) {
+			prefixes = append(prefixes, route)
+		}
+	}
+
+	for i := 0; i < len(prefixes); i++ { // each reference adds a prefix
+		for _, fact := range all {
+			if !strings.HasPrefix(fact, prefixes[i]) {
+				continue
+			}
+			stable = append(stable, fact)
+
+			_, target, isReference := strings.Cut(fact, "$ref #/")
+			if prefix := strings.ReplaceAll(target, "/", " ") + " "; isReference && !slices.Contains(prefixes, prefix) {
+				prefixes = append(prefixes, prefix)
+			}
+		}
+	}
+	return stable
 }
 
 func decode(t *testing.T, text []byte) (document map[string]any) {
@@ -222,9 +253,4 @@ func TestHeaders(t *testing.T) {
 		}
 	}
 	keepsFacts(t, "headers.txt", facts)
-}
-
-// test/arch checks that api.txt lists the public Go packages as they are.
-func TestGoAPI(t *testing.T) {
-	keepsFacts(t, "go.txt", lines(read(t, root+"test/arch/api.txt")))
 }

@@ -1,4 +1,7 @@
-"""Later versions keep the public names and signatures in api.txt. Running this file prints the present ones."""
+"""Detect accidental breaking changes to the public names and signatures that api.txt lists.
+
+A minor release may change them: replace api.txt with this file's output, and add migration notes to the changelog.
+"""
 
 import importlib
 import inspect
@@ -49,9 +52,9 @@ def public_api() -> Iterator[str]:
 
 
 def test_nothing_has_disappeared() -> None:
-    released = Path(__file__).with_name("api.txt").read_text().splitlines()
-    assert released
-    assert set(released) - set(public_api()) == set()
+    listed = Path(__file__).with_name("api.txt").read_text().splitlines()
+    assert listed
+    assert set(listed) - set(public_api()) == set()
 
 
 if __name__ == "__main__":

@@ -16,10 +16,10 @@ import org.springframework.core.io.Resource;
 import org.springframework.core.io.support.PathMatchingResourcePatternResolver;
 import org.springframework.core.type.classreading.SimpleMetadataReaderFactory;
 
-/** Applications that were written for a release must still compile. api.txt lists what both artifacts have promised. */
+/** Detects accidental breaking changes to the public API of both artifacts, which api.txt lists. */
 class PublicApiTest {
     @Test
-    void nothingThatWasReleasedHasDisappeared() throws Exception {
+    void nothingHasDisappeared() throws Exception {
         Set<String> present = new TreeSet<>();
         for (Resource file :
                 new PathMatchingResourcePatternResolver().getResources("classpath*:io/github/concordattx/**/*.class")) {
@@ -35,7 +35,7 @@ class PublicApiTest {
 
         assertThat(present).noneMatch(line -> line.contains("internal."));
 
-        // At a release, this file replaces the promise.
+        // A minor release may change the API: copy this file over api.txt, and add migration notes to the changelog.
         Files.write(Path.of("target/api.txt"), present);
         assertThat(Files.readAllLines(Path.of("../api.txt"))).isNotEmpty().isSubsetOf(present);
     }
