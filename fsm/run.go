@@ -8,26 +8,36 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Refusal says whether a run of an interactive transaction can still begin (A3 of docs/design/interactive-protocol.md).
+// A run is one execution of an interactive transaction's function. A retry has the same transaction id and a new run.
+//
+// Applications prepare their branches before the cluster hears of the run. Suppose that a caller stalls, and an agent
+// finds its prepared branch. The agent cannot simply roll the branch back, because the caller's request to commit may
+// still arrive. The leader therefore first logs a refusal of the run. Whichever of the refusal and the Begin comes first
+// in the log takes effect, and the other does not (rule A3 in docs/design/interactive-protocol.md).
+
+// Refusal says whether the log has ruled out that a run begins, and how much that proves about the past.
 type Refusal uint8
 
-// The kinds of refusals.
+// The kinds of refusal, from the weakest to the strongest.
 const (
+	// NotRefused means that the cluster remembers no refusal of the run.
 	NotRefused Refusal = iota
-	// RefusedPresumed: the run can never begin, but it may have committed and been forgotten or lost (A7).
+	// RefusedPresumed means that the run can no longer begin. It may have committed earlier, if its record has since
+	// expired or was lost in a restore (A7).
 	RefusedPresumed
-	// RefusedCertain: the run can never begin, and has not committed in any history.
+	// RefusedCertain means that the run can no longer begin, and has never committed.
 	RefusedCertain
 )
 
-// refusals is the submitter whose outcomes are the refusals of all runs. So they are retained and forgotten like
-// other outcomes (A6), take one share of the retention together, and appear in no list of transactions.
+// A refusal is stored like the outcome of an aborted transaction, so it expires in the same way (A6). refusals is the
+// pseudo-submitter of those outcomes. Together they get one submitter's share of the retention, and no list of
+// transactions shows them.
 const refusals = "refusals"
 
-// key returns the id of the outcome that stands for a refusal. No transaction's id has a colon.
+// key returns the id under which a refusal is stored. It cannot collide with a transaction id, which contains no colon.
 func (r Refusal) key(id, run string) string { return id + ":" + run + ":" + string('0'+rune(r)) }
 
-// Run returns the full record of a run or, if there is none, its refusal.
+// Run returns the full record of a run that has begun. If there is no such record, it returns nil and the run's refusal.
 func (m *Machine) Run(id, run string) (*Txn, Refusal) {
 	if t := m.Txn(id); t != nil && t.Run == run && !t.Refused {
 		return t, NotRefused
@@ -41,6 +51,7 @@ func (m *Machine) RunUnfinished(id, run string) bool {
 	return t != nil && t.Run == run && !t.State.Finished()
 }
 
+// refusal returns the strongest stored refusal of a run.
 func (m *Machine) refusal(id, run string) Refusal {
 	for r := RefusedCertain; r > NotRefused; r-- {
 		if m.TxnOrOutcome(r.key(id, run)) != nil {
@@ -50,15 +61,22 @@ func (m *Machine) refusal(id, run string) Refusal {
 	return NotRefused
 }
 
-// applyRefuseRuns refuses each run that has no record. It never weakens a refusal.
+// applyRefuseRuns refuses each listed run, unless it has begun or already has an equally strong refusal.
 func (m *Machine) applyRefuseRuns(index uint64, c *fsmpb.RefuseRuns) Result {
 	for _, r := range c.GetRuns() {
-		id, run, refusal := r.GetId(), r.GetRun(), RefusedPresumed
-		// An outcome does not know its run, so it may be this one's.
-		if t := m.TxnOrOutcome(id); r.GetHasSince() && !m.Expired(r.GetSince()) && (t == nil || !t.OutcomeOnly) {
+		id, run := r.GetId(), r.GetRun()
+
+		// The absence of a record proves that the run never committed only if the cluster would still know of a commit.
+		// A record that has shrunk to its outcome no longer names its run, so it could be this run's record.
+		withinRetention := r.GetHasSince() && !m.Expired(r.GetSince())
+		sameID := m.TxnOrOutcome(id)
+		mayBeThisRun := sameID != nil && sameID.OutcomeOnly
+		refusal := RefusedPresumed
+		if withinRetention && !mayBeThisRun {
 			refusal = RefusedCertain
 		}
-		if t, old := m.Run(id, run); t == nil && old < refusal {
+
+		if record, earlier := m.Run(id, run); record == nil && earlier < refusal {
 			m.addOutcome(refusals, newOutcome(&Txn{ID: refusal.key(id, run), State: Aborted, Refused: true, FinishIndex: index}))
 			m.noteRun(id, run)
 		}
@@ -72,8 +90,10 @@ type RunName struct{ ID, Run string }
 // keptRuns is the maximum length of LatestRuns.
 const keptRuns = 8192
 
-// LatestRuns returns the runs that have most recently begun or been refused, oldest first. The state has only a hash of
-// a refused run. These names are no part of it: a snapshot lacks them, so replicas differ, and no command may read them.
+// LatestRuns returns the runs that have most recently begun or been refused, oldest first.
+//
+// The replicated state stores only a hash of each refused run, so the names are kept in this separate list. Snapshots
+// omit the list, which therefore differs between replicas. The result of a command must never depend on it.
 func (m *Machine) LatestRuns() []RunName { return slices.Clone(m.latestRuns) }
 
 func (m *Machine) noteRun(id, run string) {
@@ -83,7 +103,8 @@ func (m *Machine) noteRun(id, run string) {
 	m.latestRuns = append(m.latestRuns, RunName{id, run})
 }
 
-// checkRun returns a rejection unless the run of a Begin, if it has one, may begin (A6).
+// checkRun rejects a Begin if it lists an application branch of another run, or if its run was refused. A run must also
+// state a since, so that a late Begin is still rejected after its refusal has expired (A6).
 func (m *Machine) checkRun(c *fsmpb.Begin) Result {
 	id, run := c.GetId(), c.GetRun()
 	for i, b := range c.GetBranches() {
@@ -91,8 +112,9 @@ func (m *Machine) checkRun(c *fsmpb.Begin) Result {
 			return malformed(fmt.Sprintf("branches[%d]: a branch of this id and run", i))
 		}
 	}
+
 	switch {
-	case run == "":
+	case run == "": // the transaction is not interactive
 	case !c.GetHasSince():
 		return malformed("since: required with a run")
 	case m.refusal(id, run) != NotRefused:
@@ -101,19 +123,20 @@ func (m *Machine) checkRun(c *fsmpb.Begin) Result {
 	return Result{}
 }
 
-// OnlyApplications reports whether all branches of c are application branches. Every vote is then in, so the Begin
-// also decides COMMIT (A2).
+// OnlyApplications reports whether all branches of c are application branches. Such branches are already prepared,
+// so no vote is outstanding, and the Begin also decides COMMIT (A2).
 func OnlyApplications(c *fsmpb.Begin) bool {
 	return len(c.GetBranches()) > 0 && !slices.ContainsFunc(c.GetBranches(), func(b *fsmpb.BeginBranch) bool { return !b.GetApplication() })
 }
 
-// Lists reports whether t has the application branch with the given name at a participant.
+// Lists reports whether t includes the application branch with the given name at a participant.
 func (t *Txn) Lists(participant, name string) bool {
 	digest := DigestOf([]byte(name))
 	return slices.ContainsFunc(t.Branches, func(b Branch) bool { return b.Application && b.Participant == participant && b.Digest == digest })
 }
 
-// Name returns the name of an application branch. Finish drops it, unless the branch needs an operator.
+// Name returns the name of an application branch. It returns "" for other branches, and after the transaction has
+// finished, unless the branch needs an operator.
 func (b *Branch) Name() string {
 	if !b.Application {
 		return ""

@@ -69,7 +69,7 @@ func (s *Server) preparedBranches(req *pb.ListPreparedRequest) []*pb.PreparedBra
 		matchesID := req.GetId() == "" || b.ID == req.GetId()
 		if matchesID && b.ID > req.GetAfter() {
 			list = append(list, &pb.PreparedBranch{
-				Branch: &pb.BranchRef{Id: b.ID, Participant: s.cfg.Name}, Application: b.Name, AgeSeconds: time.Since(b.since).Seconds(), NeedsOperator: b.lost,
+				Branch: &pb.BranchRef{Id: b.ID, Participant: s.cfg.Name}, Application: b.Name, AgeSeconds: time.Since(b.since).Seconds(), NeedsOperator: b.needsOperator,
 			})
 		}
 	}
