@@ -64,6 +64,8 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 	level := flags.String("log-level", "warn", "minimum level to log: trace, debug, info, warn or error")
 	return a.printing(cmd, func(command []string) (_ *output, err error) {
 		a.logFormat = "text"
+		commandStderr := a.stderr // the command may need the terminal itself
+		a.bufferStderr()
 		if d.Log, err = a.logger(*level); err != nil {
 			return nil, err
 		}
@@ -81,7 +83,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 			if err := checkCommand(command); err != nil {
 				return nil, err
 			}
-			d.Command = &subprocess.Command{Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: a.stderr}
+			d.Command = &subprocess.Command{Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: commandStderr}
 			d.CommandSigningKeys = a.env(config.SigningKeysVariable)
 			if !flags.Changed("port") {
 				d.Port = 0
