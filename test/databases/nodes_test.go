@@ -277,6 +277,28 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 	h.awaitEndpoints(pg, 2, 2)
 }
 
+// A new leader commits the waiting transaction on sessions that its agents opened as standbys: here, no login completes.
+func TestNewLeaderUsesOpenSessions(t *testing.T) {
+	h := startHosting(t)
+	const postgresPools = 3 // for the agent's own statements, for settling branches, and for payloads
+	isCold := func(n *localcluster.Node) bool { return h.links[n][pg].open.Load() < postgresPools }
+	busySince := time.Now()
+	eventually.True(t, "the standbys keep their sessions open", func() bool {
+		h.commitBothKinds()
+		toldTheStandbys := time.Since(busySince) > 2*time.Second
+		return toldTheStandbys && !slices.ContainsFunc(h.Nodes, isCold)
+	})
+	prepared := h.prepare(receipt.MaxTimeout)
+
+	for _, links := range h.links {
+		for _, l := range links {
+			l.connectTime.Store(int64(time.Hour))
+		}
+	}
+	h.Kill(h.MustLead().Process)
+	h.commit(prepared)
+}
+
 // A database is added and removed while the cluster runs, and doctor reports each difference between the lists.
 func TestNodesChangeTheirLists(t *testing.T) {
 	h := planHosting(t)

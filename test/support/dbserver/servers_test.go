@@ -16,6 +16,7 @@ import (
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // Committed data survives a kill, a stop, and a stop while paused. A paused server responds only after Resume.
@@ -143,5 +144,25 @@ func TestFindMySQL(t *testing.T) {
 	}
 	if _, err := findMySQL(t.Context(), dirs[:1]); err == nil || !strings.Contains(err.Error(), "install MySQL 8.4") {
 		t.Errorf("with only MariaDB: %v", err)
+	}
+}
+
+// On a machine whose MariaDB is too old or untested, `make test` skips its tests and says why.
+func TestUnsupportedMariaDBCountsAsMissing(t *testing.T) {
+	extendPath() // it changes $PATH only once, which t.Setenv would undo
+	for _, version := range []string{"10.6", "99.1"} {
+		dir := t.TempDir()
+		script := "#!/bin/sh\necho mariadbd Ver " + version + ".2-MariaDB for Linux\n"
+		for _, program := range []string{"mariadbd", "mariadb-install-db"} {
+			if err := os.WriteFile(dir+"/"+program, []byte(script), 0o755); err != nil {
+				t.Fatal(err)
+			}
+		}
+		t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
+
+		_, err := StartMariaDB(t.Context())
+		if missing, ok := errors.AsType[*skip.Missing](err); !ok || !strings.Contains(missing.What, "refuses the installed version "+version) {
+			t.Errorf("MariaDB %s: %v", version, err)
+		}
 	}
 }
