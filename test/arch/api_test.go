@@ -16,7 +16,7 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "rewrite api.txt")
+var update = flag.Bool("update", false, "rewrite api.txt, and the messages in docs/reference/errors.md")
 
 // public are the packages that users import, apart from the protos in rpc/pb. Those for participants are unstable.
 var public = []string{

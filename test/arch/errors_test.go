@@ -1,7 +1,9 @@
 package arch
 
 import (
+	"cmp"
 	"fmt"
+	"os"
 	"path"
 	"regexp"
 	"slices"
@@ -9,7 +11,8 @@ import (
 	"testing"
 )
 
-// A user who searches for the first words of an error must find them on errorsPage.
+// A user who searches for an error must find it on errorsPage. An author places each message in the entry that explains
+// it, by quoting its first words, and -update replaces that quote with the full text from the source.
 //
 // Errors are made in too many ways to follow them all: by helpers, from constants, in responses and in warnings. So the
 // test looks at every string of the libraries and the routines, and takes each that reads like a sentence for a message.
@@ -20,17 +23,16 @@ var (
 
 	// These match the code just before a string.
 	beforeError    = regexp.MustCompile(`(?i)(\b(\w*(error|errorf|exception|rollbackonly|refuse|forbid\w*)|errors\.new|panic|fail\w*|printf|warn|warning|emitwarning)\(([\w." -]+,)?|message\w* ?[:=]+|raise)\s*$`)
-	beforeAdvice   = regexp.MustCompile(`(?i)advice\w*(: \w+)? ?[:+=]+[\s(]*$`)
 	beforeDebugLog = regexp.MustCompile(`(Level\.(DEBUG|TRACE),|\.debug\()\s*$`)
 
-	// instruction matches the start of a string that says what to do, and not what has happened.
-	instruction = regexp.MustCompile(`(?i)^\W*(declare|for|give|if|let|name|pass|raise|return|run|send|set|with) `)
 	englishWord = regexp.MustCompile(`^\(?[A-Za-z][a-z']*[,;:.)]*$`)
 	// sqlText matches a statement, a pattern for statements, and the list of the functions that a plain read may call.
 	sqlText = regexp.MustCompile(`^\s*(SELECT|SET|CALL|DECLARE) |\w\|\w|^\s*abs all and any `)
 
 	// preamble matches what comes before a message's own words: the usual prefixes, computed parts and punctuation.
 	preamble = regexp.MustCompile(`^(\s+|concordat:|transaction …:|\S*…\S*|[,;:.)]+\s)*`)
+
+	leadingPunctuation = regexp.MustCompile(`^[,;:.)]+\s`)
 
 	quoteLine = regexp.MustCompile(`(?m)^    (\S.*)$`)
 	sqlState  = regexp.MustCompile(`\bYC\d{3}\b`)
@@ -39,8 +41,7 @@ var (
 // isMessage reports whether a user may get this literal of s as an error or a warning, or as the cause within one.
 func isMessage(s *source, l *literal) bool {
 	before := s.text[max(0, l.offset-100):l.offset]
-	isAdvice := beforeAdvice.MatchString(before) && instruction.MatchString(l.text) // the user searches for what precedes it
-	if isAdvice || beforeDebugLog.MatchString(before) {
+	if beforeDebugLog.MatchString(before) {
 		return false
 	}
 
@@ -117,6 +118,66 @@ func compareWithPage(page string, files []*source) (problems []string) {
 	return slices.Compact(problems)
 }
 
+// completeQuotes replaces each quote on the page with the full text of the messages that resemble it most. That also
+// updates a message whose end was reworded. A quote that no message resembles stays, for compareWithPage to report.
+func completeQuotes(page string, files []*source) string {
+	lines := quoteLine.FindAllString(page, -1)
+	quotes := make([][]string, len(lines))
+	for i, line := range lines {
+		quotes[i] = words(line)
+	}
+
+	replacements := map[string][]string{} // by the line that they replace
+	for _, s := range files {
+		literals, _ := syntaxes[path.Ext(s.path)].literals(s.text) // compareWithPage reports the error
+		for _, l := range literals {
+			full := "    " + strings.Join(strings.Fields(leadingPunctuation.ReplaceAllString(l.text, "")), " ")
+			closest := slices.Index(lines, full)
+			if closest < 0 {
+				closest = closestQuote(quotes, words(l.text))
+			}
+			if closest >= 0 {
+				replacements[lines[closest]] = append(replacements[lines[closest]], full)
+			}
+		}
+	}
+
+	return quoteLine.ReplaceAllStringFunc(page, func(line string) string {
+		slices.Sort(replacements[line])
+		return cmp.Or(strings.Join(slices.Compact(replacements[line]), "\n"), line)
+	})
+}
+
+// closestQuote returns the index of the quote that shares the longest start with a message, or -1 if none identifies it.
+// Of two such quotes, it prefers the shorter.
+func closestQuote(quotes [][]string, message []string) int {
+	closest := -1
+	longest := 0
+	for i, quote := range quotes {
+		shared := 0
+		for shared < len(quote) && startsWith(message, quote[:shared+1]) {
+			shared++
+		}
+
+		fits := shared >= 4 || shared > 0 && shared == len(quote) && identifies(quote, message)
+		if fits && (shared > longest || shared == longest && len(quote) < len(quotes[closest])) {
+			closest = i
+			longest = shared
+		}
+	}
+	return closest
+}
+
+func TestQuotesAreCompleted(t *testing.T) {
+	files := []*source{{path: "a.ts", text: `fail("the moon is full; wait a day"); fail("the sun has set, so wait");`}}
+	const want = "# Moon\n    the moon is full; wait a day\n# Sun\n    the sun has set, so wait\n    the sky is gone"
+	for _, page := range []string{want, "# Moon\n    the moon is full\n# Sun\n    the sun has set, so sleep\n    the sky is gone"} {
+		if got := completeQuotes(page, files); got != want {
+			t.Errorf("%q became %q", page, got)
+		}
+	}
+}
+
 func TestEveryErrorIsQuoted(t *testing.T) {
 	var page string
 	var files []*source
@@ -128,6 +189,15 @@ func TestEveryErrorIsQuoted(t *testing.T) {
 		}
 	}
 
+	if completed := completeQuotes(page, files); *update {
+		page = completed
+		if err := os.WriteFile(root+"/"+errorsPage, []byte(page), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	} else if completed != page {
+		t.Errorf("%s does not have the current text of every message: run 'go test ./test/arch -update'", errorsPage)
+	}
+
 	if problems := compareWithPage(page, files); len(problems) > 0 {
 		t.Errorf("%s does not match the code:\n\n%s\n\n%s", errorsPage, strings.Join(problems, "\n"), howToQuote)
 	}
@@ -135,7 +205,7 @@ func TestEveryErrorIsQuoted(t *testing.T) {
 
 const howToQuote = `Quote the start of each message in the entry with its cause and remedy, on a line that is indented by four spaces.
 Quote at least four words, with … for a computed part. If another library has the same error, use its words.
-A string that only adds an instruction to another message needs no quote: assign it to a variable whose name has "advice".`
+Then run 'go test ./test/arch -update', which completes the quotes.`
 
 var (
 	// optOut matches a remedy that takes work out of the transaction.
@@ -232,7 +302,6 @@ func TestComparisonWithErrorsPage(t *testing.T) {
 		{"a new SQLSTATE", "", `state = "YC999";`, "YC999"},
 		{"a removed SQLSTATE", "YC999", "", "YC999"},
 		{"a file that the scanner misreads", "", `f(;`, "cannot read"},
-		{"advice", "", `const advice = "set the option to another value";`, ""},
 		{"a comment", "", `// throw new Error("the moon is full");`, ""},
 	} {
 		found := compareWithPage(c.page, []*source{{path: "a.ts", text: c.code}})

@@ -133,7 +133,7 @@ func TestAffectedParts(t *testing.T) {
 		t.Fatal(err)
 	}
 	const commitFiles = `git init -q; mkdir -p fsm test/failover
-		echo '"../docs/protocol.md"' >fsm/a_test.go; echo '"backup" + ".md"' >test/failover/a_test.go
+		echo '"../pages/protocol.md"' >fsm/a_test.go; echo '"backup" + ".md"' >test/failover/a_test.go
 		git add .; git commit -q -m base
 		for file in $FILES; do mkdir -p "$(dirname $file)"; touch $file; done
 		git add .; git commit -q --allow-empty -m change`
@@ -143,10 +143,10 @@ func TestAffectedParts(t *testing.T) {
 		"sdk/go/doc.go":                        "test test-databases test-go lint race",
 		"sdk/java/pom.xml sdk/python/Makefile": "every part",
 		"sdk/java/pom.xml test/sdk/java.go":    "every part",
-		"CHANGELOG.md docs/unread.md":          "test-arch",
-		"docs/protocol.md":                     "test test-arch",
-		"docs/backup.md":                       "test-arch test-databases",
-		"docs/unread.md fsm/run.go":            "every part",
+		"CHANGELOG.md pages/unread.md":         "test-arch",
+		"pages/protocol.md":                    "test test-arch",
+		"pages/backup.md":                      "test-arch test-databases",
+		"pages/unread.md fsm/run.go":           "every part",
 		"":                                     "every part",
 	} {
 		cmd := exec.Command("sh", "-ec", commitFiles+`; "$0" HEAD~ every part`, script)
