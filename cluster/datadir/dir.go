@@ -264,7 +264,8 @@ func (d *Dir) Update(change func(*Identity)) error {
 	if change(&next); reflect.DeepEqual(next, d.Identity()) {
 		return nil
 	}
-	if err := writeJSON(d.File(NodeFile), next); err != nil {
+	err := writeJSON(d.File(NodeFile), next)
+	if err != nil {
 		return err
 	}
 
@@ -294,7 +295,8 @@ func (d *Dir) UpdatePeer(id string, change func(old Peer) Peer) error {
 
 	peers := maps.Clone(d.peers) // only this method replaces the map
 	peers[id] = next
-	if err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers}); err != nil {
+	err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers})
+	if err != nil {
 		return err
 	}
 

@@ -12,15 +12,15 @@ import (
 
 var releaseDir = flag.String("release", "", "the absolute path of the directory that 'make release' has filled")
 
-// installation says how a tutorial gets its library. The tests never use a registry, which lacks the code under test.
-type installation struct {
+// librarySource says how a tutorial gets its library. The tests never use a registry, which lacks the code under test.
+type librarySource struct {
 	// inPage matches the commands of the page, both before and after .ci/set-version has switched them to the registries.
 	inPage string
 	// fromClone and fromRelease replace those commands. They take the library from $CLONE or from the files in $RELEASE.
 	fromClone, fromRelease string
 }
 
-var installations = map[string]installation{
+var librarySources = map[string]librarySource{
 	"go": {
 		inPage:    `(go mod edit -replace .*\n)?go mod edit -require`,
 		fromClone: `go mod edit -replace github.com/concordat-tx/concordat/sdk/go="$CLONE/sdk/go" -require`,
@@ -51,9 +51,9 @@ func installCommands(t *testing.T, language string) string {
 	t.Helper()
 	page, err := os.ReadFile(filepath.Join(Root(), "docs/start", language+".md"))
 	must(t, err)
-	commands := regexp.MustCompile(installations[language].inPage).Find(page)
+	commands := regexp.MustCompile(librarySources[language].inPage).Find(page)
 	if commands == nil {
-		t.Fatalf("nothing in the tutorial matches %s", installations[language].inPage)
+		t.Fatalf("nothing in the tutorial matches %s", librarySources[language].inPage)
 	}
 	return string(commands)
 }
@@ -70,7 +70,7 @@ func TestReleaseTutorial(t *testing.T) {
 
 	for _, language := range languageNames() {
 		t.Run(language, func(t *testing.T) {
-			unpackLibrary := []string{installCommands(t, language), installations[language].fromRelease}
+			unpackLibrary := []string{installCommands(t, language), librarySources[language].fromRelease}
 			followTutorial(t, language, t.TempDir(), slices.Concat(unpackProgram, unpackLibrary))
 		})
 	}

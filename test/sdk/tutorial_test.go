@@ -33,7 +33,7 @@ func TestTutorial(t *testing.T) {
 
 			install := []string{"make build\n", "", "$PWD/bin:", cluster.Program("") + ":"}
 			if commands := installCommands(t, language); !strings.Contains(commands, "$CLONE") {
-				install = append(install, commands, installations[language].fromClone)
+				install = append(install, commands, librarySources[language].fromClone)
 			}
 			followTutorial(t, language, Root(), install)
 		})
