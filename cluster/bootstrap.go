@@ -97,7 +97,8 @@ func (r *Replica) Bootstrap(nodes []string) error {
 	if err := r.create(nodes); err != nil {
 		return err
 	}
-	members, id := r.members(), r.dir.Identity().ClusterID
+	members := r.members()
+	id := r.dir.Identity().ClusterID
 	for _, node := range nodes {
 		if _, ok := find(members, node); !ok {
 			return fmt.Errorf("%w: node %s belongs to cluster %s, and %s is not a member of it", ErrBootstrapRefused, r.cfg.NodeID, id, node)
@@ -137,7 +138,8 @@ func (r *Replica) create(nodes []string) error {
 
 // checkBootstrap returns the reason not to create a cluster. It prefers one that waiting cannot remove.
 func (r *Replica) checkBootstrap(nodes []string, answers []answer) (silent error) {
-	self, own := r.cfg.NodeID, r.cfg.peerIDs()
+	self := r.cfg.NodeID
+	own := r.cfg.peerIDs()
 	if len(own) == 0 {
 		return fmt.Errorf("%w: node %s has no --peers", ErrBootstrapRefused, self)
 	}

@@ -64,7 +64,8 @@ func (c *testCluster) stillWait(advice string, nodes ...*testNode) {
 	time.Sleep(20 * time.Second)
 	synctest.Wait()
 	for _, node := range nodes {
-		st, waiting := node.replica.Status(), node.replica.Waiting()
+		st := node.replica.Status()
+		waiting := node.replica.Waiting()
 		if !strings.Contains(waiting, advice) || st.ClusterID != "" || st.Term != 0 || len(node.fatal) > 0 {
 			c.t.Fatalf("%s waits for %q, want %q: %+v", node.id, waiting, advice, st)
 		}
@@ -223,7 +224,8 @@ func TestNoSequenceGivesTwoClusters(t *testing.T) {
 				random := rand.New(rand.NewPCG(seed.Value, sequence))
 				known := c.clusters()
 				for range 50 {
-					node, bootstrap := c.nodes[random.IntN(len(c.nodes))], false
+					node := c.nodes[random.IntN(len(c.nodes))]
+					bootstrap := false
 					switch step := random.IntN(10); step {
 					case 0, 1, 2:
 						c.wipe(node)

@@ -65,7 +65,8 @@ func withNodes(t *testing.T, n int, test func(t *testing.T, c *testCluster)) {
 		c := &testCluster{t: t, network: newNetwork()}
 		for i := range n {
 			node := &testNode{id: fmt.Sprintf("n%d", i+1), dir: t.TempDir(), address: newAddress()}
-			c.nodes, c.peers = append(c.nodes, node), append(c.peers, Peer{node.id, node.address})
+			c.nodes = append(c.nodes, node)
+			c.peers = append(c.peers, Peer{node.id, node.address})
 		}
 		defer time.Sleep(waitLimit) // lets Raft's goroutines end
 		defer func() { c.kill(c.nodes...) }()
@@ -102,13 +103,19 @@ func (c *testCluster) bootstrap() {
 
 // config returns the configuration for a node's next start.
 func (c *testCluster) config(node *testNode) Config {
-	cfg, from, fatal := DefaultConfig(), node.address, make(chan error, 1)
-	cfg.NodeID, cfg.DataDir, cfg.Peers = node.id, node.dir, c.peers
-	cfg.RPCAddress, cfg.HTTPAddress = node.id+".test:1", node.id+".test:2"
+	cfg := DefaultConfig()
+	from := node.address
+	fatal := make(chan error, 1)
+	cfg.NodeID = node.id
+	cfg.DataDir = node.dir
+	cfg.Peers = c.peers
+	cfg.RPCAddress = node.id + ".test:1"
+	cfg.HTTPAddress = node.id + ".test:2"
 	cfg.Logger = hclog.New(&hclog.LoggerOptions{Name: node.id, Output: c.t.Output(), Level: hclog.Info, TimeFormat: "04:05.000"})
 	cfg.Listener = c.listen(node.address)
 	cfg.Dial = func(ctx context.Context, to string) (net.Conn, error) { return c.dial(ctx, link{from, to}) }
-	node.fatal, cfg.Fatal = fatal, func(err error) { fatal <- err }
+	node.fatal = fatal
+	cfg.Fatal = func(err error) { fatal <- err }
 	for _, adjust := range []func(*Config){c.adjust, node.config} {
 		if adjust != nil {
 			adjust(&cfg)
@@ -143,7 +150,9 @@ func (c *testCluster) tryStart(node *testNode) error {
 
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	node.replica, node.stop, node.done = r, cancel, done
+	node.replica = r
+	node.stop = cancel
+	node.done = done
 	go func() { done <- r.RunLeadership(ctx, func(ctx context.Context, _ Leadership) { <-ctx.Done() }) }()
 	return nil
 }

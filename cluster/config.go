@@ -144,7 +144,8 @@ func (c Config) validateIdentity() error {
 	if len(c.Peers) == 0 || len(c.Peers) > maxMembers {
 		return &fsm.FieldError{Field: "peers", Limit: fmt.Sprintf("1 to %d nodes", maxMembers), Got: fmt.Sprint(len(c.Peers))}
 	}
-	ids, addresses := map[string]bool{}, map[string]bool{}
+	ids := map[string]bool{}
+	addresses := map[string]bool{}
 	for _, p := range c.Peers {
 		if err := fsm.CheckNodeID("peers", p.ID); err != nil {
 			return err
@@ -155,7 +156,8 @@ func (c Config) validateIdentity() error {
 		if ids[p.ID] || addresses[p.Address] {
 			return &fsm.FieldError{Field: "peers", Limit: "each id and address once", Got: p.ID + "=" + p.Address + " again"}
 		}
-		ids[p.ID], addresses[p.Address] = true, true
+		ids[p.ID] = true
+		addresses[p.Address] = true
 	}
 	if !ids[c.NodeID] {
 		return &fsm.FieldError{Field: "peers", Limit: "must name this node, " + c.NodeID, Got: peerList(c.Peers)}

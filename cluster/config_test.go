@@ -12,7 +12,9 @@ import (
 
 func validConfig(t *testing.T) Config {
 	cfg := DefaultConfig()
-	cfg.NodeID, cfg.DataDir, cfg.Listener = "n1", t.TempDir(), newNetwork().listen("")
+	cfg.NodeID = "n1"
+	cfg.DataDir = t.TempDir()
+	cfg.Listener = newNetwork().listen("")
 	cfg.Logger = hclog.NewNullLogger()
 	cfg.Peers = []Peer{{"n1", "127.0.0.1:1"}, {"n2", "127.0.0.1:2"}}
 	return cfg

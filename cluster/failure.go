@@ -37,7 +37,8 @@ func (f *failure) serve() error {
 // still running.
 func (f *failure) report(err error) (opening bool) {
 	f.mu.Lock()
-	first, serving := f.error() == nil, f.serving
+	first := f.error() == nil
+	serving := f.serving
 	f.die(err)
 	f.mu.Unlock()
 	if serving && first {

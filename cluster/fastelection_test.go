@@ -20,7 +20,8 @@ func TestKilledLeaderIsReplacedImmediately(t *testing.T) {
 	for _, size := range []int{3, 5} {
 		withCluster(t, size, func(t *testing.T, c *testCluster) {
 			leader := c.leader()
-			term, timeout := leader.term(), leader.replica.cfg.Heartbeat
+			term := leader.term()
+			timeout := leader.replica.cfg.Heartbeat
 			c.kill(leader)
 			<-time.After(timeout / 2)
 			if c.others(nil)[0].term() == term {
@@ -41,7 +42,8 @@ func TestLateFollowerDoesNotSplitTheVote(t *testing.T) {
 	withNodes(t, 3, func(t *testing.T, c *testCluster) {
 		var slow atomic.Pointer[slowProbe]
 		c.form(func(cfg *Config) {
-			dial, from := cfg.Dial, cfg.RaftAddress()
+			dial := cfg.Dial
+			from := cfg.RaftAddress()
 			cfg.Dial = func(ctx context.Context, to string) (net.Conn, error) {
 				if probe := slow.Load(); probe != nil && probe.link == (link{from, to}) {
 					<-time.After(probe.delay)
@@ -53,7 +55,8 @@ func TestLateFollowerDoesNotSplitTheVote(t *testing.T) {
 		for rank := range 2 {
 			for delay := time.Duration(0); delay <= 50*time.Millisecond; delay += requestTime {
 				leader := c.leader()
-				late, term := c.others(leader)[rank], leader.term()
+				late := c.others(leader)[rank]
+				term := leader.term()
 				slow.Store(&slowProbe{link{late.address, leader.address}, delay})
 				c.kill(leader)
 				if elections := c.leader().term() - term; elections != 1 {
@@ -98,7 +101,8 @@ func TestPreviousHeardAfterOutage(t *testing.T) {
 		withCluster(t, 3, func(t *testing.T, c *testCluster) {
 			c.kill(c.leader())
 			old := c.leader()
-			follower, failed := c.others(old)[0], time.Now()
+			follower := c.others(old)[0]
+			failed := time.Now()
 			c.isolate(follower, true)
 			eventually.Within(t, waitLimit, "it steps down", func() bool { return old.replica.Status().Leading == nil })
 			<-time.After(10 * time.Millisecond)
@@ -117,7 +121,8 @@ func TestDisconnectedFollowerCannotDeposeLeader(t *testing.T) {
 		var refuse atomic.Pointer[link]
 		var refused atomic.Int64
 		c.form(func(cfg *Config) {
-			dial, from := cfg.Dial, cfg.RaftAddress()
+			dial := cfg.Dial
+			from := cfg.RaftAddress()
 			cfg.Dial = func(ctx context.Context, to string) (net.Conn, error) {
 				if l := refuse.Load(); l != nil && *l == (link{from, to}) {
 					refused.Add(1)
@@ -126,7 +131,8 @@ func TestDisconnectedFollowerCannotDeposeLeader(t *testing.T) {
 				return dial(ctx, to)
 			}
 		})
-		leader, follower := c.leader(), c.follower()
+		leader := c.leader()
+		follower := c.follower()
 		before := leader.term()
 		refuse.Store(&link{follower.address, leader.address})
 		for range 2 { // each round requests pre-votes for a whole election timeout

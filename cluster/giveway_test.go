@@ -239,7 +239,8 @@ func TestFailedHandover(t *testing.T) {
 					followers[1].replica.trans.GiveWay(0, 0)
 				}
 				c.announce("after")
-				took, standAside := time.Since(start), old.replica.health.standAside
+				took := time.Since(start)
+				standAside := old.replica.health.standAside
 				if tooEarly := c.leader() == old && took < standAside-time.Second; tooEarly || took > 3*standAside {
 					t.Errorf("%s leads after %v", c.leader().id, took)
 				}

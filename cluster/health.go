@@ -275,7 +275,8 @@ func (r *Replica) checkFollower(id string, f *followerHealth, withAPI bool) {
 
 // Impairments describes what impairs this node and, while it leads, the other voters. Each text names its node.
 func (r *Replica) Impairments() (list []string) {
-	h, self := r.health, r.cfg.NodeID
+	h := r.health
+	self := r.cfg.NodeID
 	add := func(format string, args ...any) { list = append(list, fmt.Sprintf(format, args...)) }
 
 	if writes := h.writes.Read(); writes.SlowFor >= h.reportDiskAfter {

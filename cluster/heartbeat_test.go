@@ -23,7 +23,8 @@ func TestHeartbeatsWhileFollowersSync(t *testing.T) {
 				return call()
 			}
 		})
-		leader, start := c.leader(), time.Now()
+		leader := c.leader()
+		start := time.Now()
 		term := leader.term()
 		fast.Store(&leader.id)
 		leader.replica.ProposeThen(announcement("slow"), 0, func(fsm.Result, error) {})

@@ -51,7 +51,8 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 		first := map[string]string{}
 		for _, node := range c.nodes {
 			c.kill(node)
-			first[node.id], node.dir = node.dir, t.TempDir()
+			first[node.id] = node.dir
+			node.dir = t.TempDir()
 		}
 		c.form(nil)
 		stray := c.nodes[0]

@@ -68,7 +68,8 @@ func (r *Replica) leadOnce(leading context.Context, l *Leadership, lead func(con
 	var task sync.WaitGroup
 	task.Go(func() { lead(leading, *l) })
 	<-leading.Done()
-	r.lastTerm, r.lastLed = l.Term, time.Now()
+	r.lastTerm = l.Term
+	r.lastLed = time.Now()
 	r.leading.Store(nil)
 	r.proposer.disable()
 	task.Wait()

@@ -48,7 +48,8 @@ func TestLeadershipsNeverOverlap(t *testing.T) {
 		r.changes = changes
 
 		var running atomic.Int32
-		led, release := make(chan Leadership), make(chan struct{})
+		led := make(chan Leadership)
+		release := make(chan struct{})
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
 		go func() {

@@ -58,9 +58,11 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 		return nil, err
 	}
 	m.mu.Lock()
-	before, oldPolicy := m.state.ClusterID(), m.state.Policy()
+	before := m.state.ClusterID()
+	oldPolicy := m.state.Policy()
 	results, err := m.state.Apply(log.Index, log.Term, log.Data)
-	id, policy := m.state.ClusterID(), m.state.Policy()
+	id := m.state.ClusterID()
+	policy := m.state.Policy()
 	if log.Index > m.replica.openedAt {
 		m.countDecisions(log.Index, results)
 	}

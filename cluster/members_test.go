@@ -103,7 +103,8 @@ func TestLearnerDoesNotCount(t *testing.T) {
 // A delayed copy of a request must not replace the learner that the first copy has added.
 func TestRepeatedAddLearner(t *testing.T) {
 	withCluster(t, 1, func(t *testing.T, c *testCluster) {
-		leader, p := c.leader().replica, Peer{"n2", newAddress()}
+		leader := c.leader().replica
+		p := Peer{"n2", newAddress()}
 		var joined []uint64
 		for _, request := range []string{"a", "a", "b"} {
 			index, err := leader.AddLearner(limited(t), p, request, false)
@@ -139,7 +140,10 @@ func TestRemovalKeepsTheQuorum(t *testing.T) {
 // n2 misses the replacement of n3 and a command. The empty successor of n3 must not elect it.
 func TestSuccessorDoesNotVoteForItsPredecessor(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *testCluster) {
-		n1, n2, n3, n4 := c.nodes[0], c.nodes[1], c.nodes[2], c.newNode("n4")
+		n1 := c.nodes[0]
+		n2 := c.nodes[1]
+		n3 := c.nodes[2]
+		n4 := c.newNode("n4")
 		c.replicate("x")
 		c.kill(n2)
 		c.join(n4)
@@ -174,7 +178,8 @@ func TestAddressesChange(t *testing.T) {
 		for _, addresses := range [][]string{fresh, {fresh[1], fresh[2], fresh[0]}} {
 			c.kill(c.nodes...)
 			for i, node := range c.nodes {
-				node.address, c.peers[i].Address = addresses[i], addresses[i]
+				node.address = addresses[i]
+				c.peers[i].Address = addresses[i]
 			}
 			c.start(c.nodes...)
 			logged()

@@ -79,7 +79,8 @@ func TestPowerFailsDuringTheLeadersWrite(t *testing.T) {
 				tc.change(c)
 				c.replicate("before")
 				leader := c.leader()
-				index, voters := leader.replica.Status().LastIndex+1, len(leader.replica.voters())
+				index := leader.replica.Status().LastIndex + 1
+				voters := len(leader.replica.voters())
 				acknowledged := c.proposeStalled(leader, disks[leader.id], "y")
 				var holders []*testNode
 				for _, node := range c.others(nil) {
@@ -119,7 +120,8 @@ func TestLastRemovalIsWrittenFirst(t *testing.T) {
 	withNodes(t, 2, func(t *testing.T, c *testCluster) {
 		disks := c.stallingDisks()
 		leader := c.leader().replica
-		d, before := disks[leader.cfg.NodeID], leader.committed()
+		d := disks[leader.cfg.NodeID]
+		before := leader.committed()
 		removed, _ := find(before.members, c.follower().id)
 		d.armed.Store(true)
 		done := make(chan error, 1)

@@ -171,7 +171,9 @@ func (p *proposer) close() {
 func (p *proposer) rejectQueued(err error, closing bool) {
 	p.mu.Lock()
 	rejected := p.queue
-	p.queue, p.bytes, p.term = nil, 0, 0
+	p.queue = nil
+	p.bytes = 0
+	p.term = 0
 	p.closed = p.closed || closing
 	p.mu.Unlock()
 	for _, q := range rejected {
@@ -217,12 +219,14 @@ func (p *proposer) next() (term uint64, batch []proposal, wait time.Duration, cl
 	if wait = time.Until(p.due); wait > 0 && len(p.queue) < p.batchCommands {
 		return 0, nil, wait, false
 	}
-	n, bytes := 0, 0
+	n := 0
+	bytes := 0
 	for n < min(len(p.queue), p.batchCommands) && (n == 0 || bytes+len(p.queue[n].command) <= p.batchBytes) {
 		bytes += len(p.queue[n].command)
 		n++
 	}
-	batch, p.queue = p.queue[:n:n], p.queue[n:]
+	batch = p.queue[:n:n]
+	p.queue = p.queue[n:]
 	if len(p.queue) == 0 {
 		p.queue = nil
 	}

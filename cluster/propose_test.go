@@ -230,7 +230,9 @@ func TestLazyCommandsShareEntries(t *testing.T) {
 
 func TestEndOfLeadership(t *testing.T) {
 	withProposer(t, func(t *testing.T, p *gatedProposer) {
-		inFlight, queued, lazy := p.proposeAsync(t.Context(), "in flight"), p.proposeAsync(t.Context(), "queued"), p.proposeLazy("lazy")
+		inFlight := p.proposeAsync(t.Context(), "in flight")
+		queued := p.proposeAsync(t.Context(), "queued")
+		lazy := p.proposeLazy("lazy")
 		p.disable()
 		for _, response := range []<-chan error{queued, lazy, p.proposeAsync(t.Context(), "late")} {
 			if err := <-response; !errors.Is(err, ErrNotLeading) || !NotApplied(err) {

@@ -69,7 +69,9 @@ func (s *StoredState) readSnapshot(snaps *snapshotStore) error {
 	if err != nil {
 		return err
 	}
-	s.LastTerm, s.LastIndex, s.Members = meta.Term, meta.Index, membersOf(meta.Configuration)
+	s.LastTerm = meta.Term
+	s.LastIndex = meta.Index
+	s.Members = membersOf(meta.Configuration)
 	s.Machine, err = fsm.Restore(file)
 	return errors.Join(err, file.Close())
 }
@@ -84,7 +86,9 @@ func (s *StoredState) readLog(logs raft.LogStore, last uint64) error {
 		if err := logs.GetLog(index, &entry); err != nil {
 			return fmt.Errorf("entry %d: %w", index, err)
 		}
-		s.LastTerm, s.LastIndex, s.LastTime = entry.Term, index, entry.AppendedAt
+		s.LastTerm = entry.Term
+		s.LastIndex = index
+		s.LastTime = entry.AppendedAt
 		if entry.Type == raft.LogConfiguration {
 			s.Members = membersOf(raft.DecodeConfiguration(entry.Data))
 		}
@@ -94,7 +98,8 @@ func (s *StoredState) readLog(logs raft.LogStore, last uint64) error {
 		decided, proposed, err := fsm.Decisions(entry.Data, entry.Term)
 		if err == nil && proposed {
 			err = s.apply(held)
-			held, s.Uncertain = nil, decided
+			held = nil
+			s.Uncertain = decided
 		}
 		if err != nil {
 			return fmt.Errorf("up to entry %d: %w", index, err)

@@ -152,7 +152,8 @@ func TestCloseWaitsForTheDisk(t *testing.T) {
 	withNodes(t, 1, func(t *testing.T, c *testCluster) {
 		node := c.nodes[0]
 		var slow atomic.Bool
-		writing, release := make(chan struct{}, 1), make(chan struct{})
+		writing := make(chan struct{}, 1)
+		release := make(chan struct{})
 		node.config = func(cfg *Config) {
 			cfg.Disk = func(_, operation string, call func() error) error {
 				if strings.HasPrefix(operation, "write") && slow.CompareAndSwap(true, false) {

@@ -48,7 +48,8 @@ func (s Status) Voters() []Member {
 // Status returns the current status. The fields are not read atomically.
 func (r *Replica) Status() Status {
 	running := r.raft.Load()
-	self, applied := r.dir.Identity(), r.applied()
+	self := r.dir.Identity()
+	applied := r.applied()
 	s := Status{
 		NodeID: self.ID, Incarnation: self.Incarnation, ClusterID: self.ClusterID, Joined: self.Joined, Voter: contains(r.voters(), r.self),
 		Role: running.State().String(), Term: running.CurrentTerm(),

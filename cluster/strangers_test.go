@@ -48,7 +48,8 @@ func withRevocations(t *testing.T, n int, test func(t *testing.T, c *testCluster
 // The copy has the Peers of the original, and probes them while it has no leader.
 func TestRestoredCopyDoesNotStopTheOriginal(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *testCluster) {
-		original, n1 := slices.Clone(c.nodes), c.nodes[0]
+		original := slices.Clone(c.nodes)
+		n1 := c.nodes[0]
 		c.kill(n1)
 		restored := &testNode{id: n1.id, dir: copyOf(t, n1), address: newAddress()}
 		restored.config = func(cfg *Config) { cfg.Heartbeat, cfg.Election = 10*time.Second, 10*time.Second }

@@ -20,7 +20,8 @@ const (
 // See Chandra and Toueg, "Unreliable failure detectors for reliable distributed systems", 1996.
 func (r *Replica) watchHeartbeats() {
 	running := r.raft.Load()
-	factor, scaled := 1, time.Now()
+	factor := 1
+	scaled := time.Now()
 	scale := func(wanted int) {
 		if scaled = time.Now(); wanted != factor && r.scaleTimeouts(running, wanted) {
 			factor = wanted

@@ -58,7 +58,8 @@ func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) erro
 
 // quorumAckedSince reports whether a majority of the voters acknowledged a request sent after t.
 func (r *Replica) quorumAckedSince(term uint64, t time.Time) bool {
-	voters, acks := r.voters(), 0
+	voters := r.voters()
+	acks := 0
 	for _, m := range voters {
 		if m.ID == r.cfg.NodeID || r.trans.Progress(m.memberID(), term).Sent.After(t) {
 			acks++

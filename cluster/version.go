@@ -43,7 +43,8 @@ func (r *Replica) negotiateVersion() {
 // commonVersion returns the highest version that all members support. If that is the current one, it also names
 // a member that holds it back. Each member must answer now, because one that is down may return downgraded.
 func (r *Replica) commonVersion() (version uint32, waitingFor string) {
-	current, version := r.Version(), uint32(fsm.MaxVersion)
+	current := r.Version()
+	version = uint32(fsm.MaxVersion)
 	for _, m := range r.others() {
 		answered := r.probe(m.memberID())
 		if version = min(version, r.trans.MaxVersionOf(m.memberID())); !answered || version <= current {

@@ -51,7 +51,8 @@ func TestTornVote(t *testing.T) {
 			for writes, granted := range tc.granted {
 				synctest.Test(t, func(t *testing.T) {
 					path := filepath.Join(t.TempDir(), datadir.LogFile)
-					crashes, left := false, writes // left counts the writes that still reach the disk
+					crashes := false
+					left := writes // left counts the writes that still reach the disk
 					hook := func(_, operation string, call func() error) error {
 						if crashes && strings.HasPrefix(operation, "write LastVote") {
 							if left--; left < 0 {
@@ -97,7 +98,8 @@ func TestTornVote(t *testing.T) {
 func voteInTerm(t *testing.T, store voteStore, candidate raft.ServerAddress, term, entries uint64) bool {
 	t.Helper()
 	cfg := DefaultConfig()
-	cfg.NodeID, cfg.Logger = "c", hclog.NewNullLogger()
+	cfg.NodeID = "c"
+	cfg.Logger = hclog.NewNullLogger()
 	_, trans := raft.NewInmemTransport("c")
 	snaps := raft.NewInmemSnapshotStore()
 	if last, err := store.LastIndex(); err != nil || last == 0 {

@@ -9,7 +9,8 @@ import (
 )
 
 func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
-	id, attempt := c.GetId(), attemptFrom(c.GetAttempt())
+	id := c.GetId()
+	attempt := attemptFrom(c.GetAttempt())
 	to, rejected := m.checkNewID(id, EventBegin, c.GetHasSince(), c.GetSince())
 	if rejected.Rejection != nil {
 		return rejected
@@ -102,7 +103,9 @@ func (m *Machine) applyRestart(term uint64, c *fsmpb.Restart) Result {
 	}
 	m.attempts.add(newAttempt)
 	t := old.clone()
-	t.State, t.Attempt, t.First = to, newAttempt, new(old.Priority())
+	t.State = to
+	t.Attempt = newAttempt
+	t.First = new(old.Priority())
 	return m.store(old, t)
 }
 
@@ -114,7 +117,8 @@ func (m *Machine) beginBranches(c *fsmpb.Begin) (branches []Branch, rejected Res
 	if n := len(c.GetBranches()); n == 0 || n > MaxBranches {
 		return nil, malformed(fmt.Sprintf("branches: 1 to %d, got %d", MaxBranches, n))
 	}
-	branches, total := make([]Branch, len(c.GetBranches())), 0
+	branches = make([]Branch, len(c.GetBranches()))
+	total := 0
 	for i, b := range c.GetBranches() {
 		p := m.participants[b.GetParticipant()]
 		if p == nil {
@@ -125,7 +129,8 @@ func (m *Machine) beginBranches(c *fsmpb.Begin) (branches []Branch, rejected Res
 		}
 		bd, ok := DigestFrom(b.GetDigest())
 		if len(b.GetDigest()) == 0 { // hashing a small payload is cheaper than logging its digest
-			bd, ok = DigestOf(b.GetPayload()), true
+			bd = DigestOf(b.GetPayload())
+			ok = true
 		}
 		if !ok || len(b.GetPayload()) > MaxPayloadBytes {
 			return nil, malformed(fmt.Sprintf("branches[%d]: digest of 16 bytes or none, payload of at most %d", i, MaxPayloadBytes))
@@ -141,7 +146,9 @@ func (m *Machine) beginBranches(c *fsmpb.Begin) (branches []Branch, rejected Res
 		// Share the registry's string to save memory.
 		branches[i] = Branch{Participant: p.Name, Digest: bd, Content: b.GetPayload()}
 		if b.GetApplication() {
-			branches[i].Application, branches[i].Vote, branches[i].Epoch = true, VotePrepared, b.GetEpoch()
+			branches[i].Application = true
+			branches[i].Vote = VotePrepared
+			branches[i].Epoch = b.GetEpoch()
 		}
 	}
 	if n := len(c.GetDigest()); n != 0 && n != DigestBytes {
@@ -151,7 +158,8 @@ func (m *Machine) beginBranches(c *fsmpb.Begin) (branches []Branch, rejected Res
 }
 
 func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
-	id, event := c.GetId(), EventDecideAbort
+	id := c.GetId()
+	event := EventDecideAbort
 	if c.GetCommit() {
 		event = EventDecideCommit
 	}
@@ -171,7 +179,9 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	}
 
 	t := old.clone()
-	t.State, t.DecideIndex, t.DecidedAfterMS = to, index, old.sinceBegin(m.entryMS)
+	t.State = to
+	t.DecideIndex = index
+	t.DecidedAfterMS = old.sinceBegin(m.entryMS)
 	t.dropEpochs()
 	if !to.Commit() {
 		t.Reason = reason
@@ -182,7 +192,8 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	}
 	budget := MaxLoggedResultBytes
 	for i := range t.Branches {
-		b, v := &t.Branches[i], c.GetVotes()[i]
+		b := &t.Branches[i]
+		v := c.GetVotes()[i]
 		switch {
 		case b.Application: // its receipt was its vote
 			continue
@@ -196,16 +207,21 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	}
 	if t.allReadOnly() {
 		t.State, _ = next(t.State, EventFinish)
-		t.FinishIndex, t.FinishedAfterMS = index, t.DecidedAfterMS
+		t.FinishIndex = index
+		t.FinishedAfterMS = t.DecidedAfterMS
 	}
 	return m.store(old, t)
 }
 
 // decideBranch records the vote and drops the payload. It keeps the result if it has at most budget bytes.
 func decideBranch(b *Branch, v *fsmpb.BranchVote, budget int) {
-	b.Vote, b.Content, b.Truncated, b.Reason = Vote(v.GetVote()), v.GetResult(), v.GetTruncated(), reasonFrom(v.GetReason())
+	b.Vote = Vote(v.GetVote())
+	b.Content = v.GetResult()
+	b.Truncated = v.GetTruncated()
+	b.Reason = reasonFrom(v.GetReason())
 	if len(b.Content) > budget {
-		b.Content, b.Truncated = nil, true
+		b.Content = nil
+		b.Truncated = true
 	}
 	if b.Vote == VoteReadOnly { // no phase 2, no acknowledgement (P9)
 		b.Settled = SettledDone
@@ -235,7 +251,9 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 			b.Settled = Settled(s)
 		}
 	}
-	t.State, t.FinishIndex, t.FinishedAfterMS = to, index, old.sinceBegin(m.entryMS)
+	t.State = to
+	t.FinishIndex = index
+	t.FinishedAfterMS = old.sinceBegin(m.entryMS)
 	m.noteFinish(t)
 	return m.store(old, t)
 }
@@ -259,7 +277,9 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 		Reason: &Reason{Code: ReasonRequested, Message: Truncate(c.GetMessage(), MaxReasonBytes)},
 	}
 	if c.GetResolved() && c.GetCommit() {
-		t.State, t.Reason, t.Run = Committed, nil, c.GetRun()
+		t.State = Committed
+		t.Reason = nil
+		t.Run = c.GetRun()
 	}
 	return m.store(nil, t)
 }
@@ -267,7 +287,9 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 // CheckResolve returns the record that c would change and its next state, or a rejection. The leader calls it
 // before proposing c.
 func (m *Machine) CheckResolve(c *fsmpb.Resolve) (old *Txn, to State, rejected *Result) {
-	id, attempt, event := c.GetId(), attemptFrom(c.GetAttempt()), EventGiveUp
+	id := c.GetId()
+	attempt := attemptFrom(c.GetAttempt())
+	event := EventGiveUp
 	if known := m.txns[id]; known != nil && c.GetAttempt() == nil {
 		attempt = known.Attempt
 	}

@@ -46,17 +46,20 @@ func (m *Machine) Audit(before uint64, limit int) (records []*AuditRecord, more 
 // repeated. Outside of Apply, it may be called only before StartGeneration.
 func (m *Machine) AddAudit(unixMS int64, c *fsmpb.Audit) {
 	r := newAuditRecord(1, unixMS, c)
-	oldest, count := 0, 0 // of the records that share a limit with r
+	oldest := 0
+	count := 0 // of the records that share a limit with r
 	for i, old := range slices.Backward(m.audit) {
 		if old.ID == r.ID && old.Recorder == r.Recorder {
 			if old.Result == "" {
 				next := *old
-				next.Result, m.audit[i] = r.Result, &next
+				next.Result = r.Result
+				m.audit[i] = &next
 			}
 			return
 		}
 		if old.Recorder == r.Recorder || !old.fromParticipant() && !r.fromParticipant() {
-			oldest, count = i, count+1
+			oldest = i
+			count++
 		}
 		r.Number = max(r.Number, old.Number+1)
 	}

@@ -34,7 +34,8 @@ func fill(f *fixture, n int) {
 	for done := 0; done < n; done += batch {
 		var begins, commits, finishes []*fsmpb.Command
 		for i := range batch {
-			id, a := fmt.Sprintf("0190d5a0-0000-7000-8000-%012d", done+i), f.attempt()
+			id := fmt.Sprintf("0190d5a0-0000-7000-8000-%012d", done+i)
+			a := f.attempt()
 			begins = append(begins, beginLogged(id, a, "seats", "payments"))
 			commits = append(commits, commit(id, a, VotePrepared, VotePrepared))
 			finishes = append(finishes, finish(id, a, SettledDone, SettledDone))
@@ -79,7 +80,8 @@ func BenchmarkApply(b *testing.B) {
 		b.StopTimer()
 		entries := make([][]*fsmpb.Command, 3)
 		for i := range batch {
-			id, a := fmt.Sprintf("t-%d-%d", round, i), f.attempt()
+			id := fmt.Sprintf("t-%d-%d", round, i)
+			a := f.attempt()
 			entries[0] = append(entries[0], beginLogged(id, a, "seats", "payments"))
 			entries[1] = append(entries[1], commit(id, a, VotePrepared, VotePrepared))
 			entries[2] = append(entries[2], finish(id, a, SettledDone, SettledDone))

@@ -136,7 +136,8 @@ func (p *page[T]) add(item T) {
 	}
 	if p.items = append(p.items, item); len(p.items) > 2*p.limit+1 {
 		slices.SortFunc(p.items, p.compare)
-		p.items, p.full = p.items[:p.limit+1], true
+		p.items = p.items[:p.limit+1]
+		p.full = true
 	}
 }
 

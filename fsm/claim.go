@@ -19,7 +19,8 @@ type Quarantine struct {
 // applyClaim starts a generation for a participant's first claim of lost history, and quarantines the participant
 // for a second one.
 func (m *Machine) applyClaim(index, term uint64, c *fsmpb.Claim) Result {
-	name, claim := c.GetParticipant(), Truncate(c.GetDescription(), MaxReasonBytes)
+	name := c.GetParticipant()
+	claim := Truncate(c.GetDescription(), MaxReasonBytes)
 	if err := CheckParticipant("participant", name); err != nil || claim == "" {
 		return malformed("claim: needs a participant and a description")
 	}
@@ -58,7 +59,8 @@ func (m *Machine) applyAcknowledgeClaim(index uint64, c *fsmpb.AcknowledgeClaim)
 		m.advanceGeneration(m.generation+1, index)
 	}
 	next := *m.participants[old.Name] // a new generation has replaced old
-	next.Claim, next.Quarantine = "", nil
+	next.Claim = ""
+	next.Quarantine = nil
 	m.participants[old.Name] = &next
 	return Result{Participant: &next}
 }
@@ -66,6 +68,8 @@ func (m *Machine) applyAcknowledgeClaim(index uint64, c *fsmpb.AcknowledgeClaim)
 // advanceGeneration starts a generation at a log index (P14). Any id first submitted before that index may have
 // run in the lost part of the log (P10).
 func (m *Machine) advanceGeneration(generation uint32, index uint64) {
-	m.generation, m.forgottenFinish, m.idsLost = generation, index, true
+	m.generation = generation
+	m.forgottenFinish = index
+	m.idsLost = true
 	m.forgetInstances(index)
 }

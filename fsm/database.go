@@ -200,7 +200,10 @@ func (m *Machine) applyStartEpoch(c *fsmpb.StartEpoch) Result {
 	}
 
 	d := *old
-	d.Instance, d.Epoch, d.Incomplete, d.IncompleteSinceMS = c.GetInstance(), c.GetEpoch(), false, 0
+	d.Instance = c.GetInstance()
+	d.Epoch = c.GetEpoch()
+	d.Incomplete = false
+	d.IncompleteSinceMS = 0
 
 	// From now on the state keeps the commits that this instance may lack, however long it waits for an operator.
 	d.Watermark = min(d.Watermark, c.GetWatermark())
@@ -236,9 +239,12 @@ func (m *Machine) applyAdmit(c *fsmpb.Admit) Result {
 	}
 
 	if d.Incomplete {
-		d.UncheckedBelow, d.UncheckedAttempt = d.Epoch, m.attempts.last()
+		d.UncheckedBelow = d.Epoch
+		d.UncheckedAttempt = m.attempts.last()
 	}
-	d.AdmittedEpoch, d.Incomplete, d.IncompleteSinceMS = d.Epoch, false, 0
+	d.AdmittedEpoch = d.Epoch
+	d.Incomplete = false
+	d.IncompleteSinceMS = 0
 	return m.setDatabase(c.GetParticipant(), &d)
 }
 

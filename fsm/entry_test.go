@@ -38,7 +38,8 @@ func TestEntryFormatIsGolden(t *testing.T) {
 
 // An entry with any flipped bit, or a truncated entry, is rejected and changes nothing.
 func TestDamagedEntries(t *testing.T) {
-	entry, m := encode(t, 7, sample()...), New()
+	entry := encode(t, 7, sample()...)
+	m := New()
 	empty := hashOf(m)
 	refused := func(bad []byte, version bool) {
 		t.Helper()

@@ -15,9 +15,11 @@ func (m *Machine) applyEstablish(index, term uint64, c *fsmpb.Establish) Result 
 		return malformed("establish: cluster id of at most 64 bytes, node id of 64, addresses of 256")
 	}
 	if m.clusterID == "" {
-		m.clusterID, m.generation = c.GetClusterId(), 1
+		m.clusterID = c.GetClusterId()
+		m.generation = 1
 	}
-	m.term, m.leaderID = term, c.GetNode().GetId()
+	m.term = term
+	m.leaderID = c.GetNode().GetId()
 	m.announce(c.GetNode())
 	m.setTrustDomain(index, c.GetTrustDomain())
 	return Result{}
@@ -45,7 +47,8 @@ func (m *Machine) announce(n *fsmpb.NodeAddress) {
 // index. Every since and watch position below index expires.
 func (m *Machine) StartGeneration(generation uint32, index uint64) {
 	m.advanceGeneration(generation, index)
-	m.index, m.leaderID = index, ""
+	m.index = index
+	m.leaderID = ""
 	// A client of a restored copy must not discover the original nodes. Their addresses move to keys that are
 	// no node ids, where they only help to identify the cluster.
 	former := map[string]NodeAddress{}

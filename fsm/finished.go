@@ -26,7 +26,8 @@ type submitterOutcomes struct {
 }
 
 func (f finishedTxns) clone() finishedTxns {
-	f.records, f.submitters = f.records.clone(), slices.Clone(f.submitters)
+	f.records = f.records.clone()
+	f.submitters = slices.Clone(f.submitters)
 	for i := range f.submitters {
 		f.submitters[i].queue = f.submitters[i].clone()
 	}
@@ -109,7 +110,8 @@ func (o *outcome) txn(id string) *Txn {
 	copy(t.digest[:], o.content[:])
 	t.Refused = *t.digest == Digest{}
 	if !o.committed() {
-		t.State, t.Reason = Aborted, &Reason{Code: ReasonCode(o.outcomeBits >> 1 & maxReasonKept)}
+		t.State = Aborted
+		t.Reason = &Reason{Code: ReasonCode(o.outcomeBits >> 1 & maxReasonKept)}
 	}
 	return t
 }
@@ -204,7 +206,8 @@ const forgetBatch = 4096
 // transactions that finished at or before index upTo, and retains at most the given number of full records plus
 // the given number of older outcomes. full reports that the batch is full, so another may be needed.
 func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forget, full bool) {
-	f, old := &m.finished, 0
+	f := &m.finished
+	old := 0
 	for n := f.records.first; n < f.records.end && old < forgetBatch && f.records.at(n).finishIndex() <= upTo; n++ {
 		old++
 	}
@@ -224,7 +227,8 @@ func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forge
 // So a submitter loses a young outcome only while no other submitter has more.
 func (m *Machine) applyForget(forget *fsmpb.Forget) {
 	m.idsLost = m.idsLost && forget.GetLostIdsBefore() != m.generation
-	f, c := &m.finished, forget.GetRetention()
+	f := &m.finished
+	c := forget.GetRetention()
 	if c == nil {
 		return
 	}

@@ -144,7 +144,8 @@ func enforce(m *Machine, upTo uint64, records, outcomes int) {
 // A submitter alone may use all outcomes. It loses a young one only while no other submitter has more, even if another came first.
 func TestSubmittersShareTheOutcomes(t *testing.T) {
 	const records, outcomes = 10, 100
-	f, count := newFixture(t), map[string]int{}
+	f := newFixture(t)
+	count := map[string]int{}
 	add := func(submitter string, n int) {
 		for range n {
 			c := refuse(fmt.Sprint(submitter, count[submitter]))
@@ -187,7 +188,9 @@ func TestQueue(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		start := rapid.Uint64Range(0, 2*blockLen).Draw(t, "start")
 		q := queue[int]{first: start, end: start}
-		clone, want, cloned := q, []int(nil), []int(nil)
+		clone := q
+		want := []int(nil)
+		cloned := []int(nil)
 		listed := func(q *queue[int]) (list []int) {
 			for n := q.first; n < q.end; n++ {
 				list = append(list, *q.at(n))

@@ -75,7 +75,8 @@ func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
 		if q.Order == NewestFirst {
 			r = records.at(records.end - 1 - i)
 			// This record and all earlier ones began at or before its position, so they sort after this head.
-			head.ID, head.BeginIndex = "", r.position+1
+			head.ID = ""
+			head.BeginIndex = r.position + 1
 			if !p.accepts(&head) {
 				break
 			}

@@ -33,7 +33,8 @@ func TestSnapshotListPages(t *testing.T) {
 		onlyLive := rapid.Bool().Draw(t, "only live")
 		for _, id := range rapid.SliceOfDistinct(rapid.StringMatching(`[a-c.]{0,3}[a-c]`), rapid.ID[string]).Draw(t, "ids") {
 			s.txns[id] = &Txn{ID: id, Refused: rapid.Bool().Draw(t, "refused"), BeginIndex: rapid.Uint64Range(1, 9).Draw(t, "index")}
-			txn, live := s.txns[id], rapid.Bool().Draw(t, "live")
+			txn := s.txns[id]
+			live := rapid.Bool().Draw(t, "live")
 			if !live {
 				delete(s.txns, id)
 				finish := txn.BeginIndex + rapid.Uint64Range(0, 2).Draw(t, "duration")

@@ -107,7 +107,8 @@ func (m *Machine) keepOrForget(t *Txn) {
 		}
 
 		c := m.kept[b.Participant][t.ID]
-		c.txn, c.dropped = t, true
+		c.txn = t
+		c.dropped = true
 		m.storeKept(b.Participant, c)
 	}
 }
@@ -150,7 +151,8 @@ func (m *Machine) dropUnacceptedLosses(participant string) {
 	d := m.Database(participant)
 	for _, c := range m.kept[participant] {
 		if c.lostIn > d.AdmittedEpoch && m.position(c.txn.DecideIndex) > d.Start {
-			c.lostBranches, c.lostIn = 0, 0
+			c.lostBranches = 0
+			c.lostIn = 0
 			m.storeKept(participant, c)
 		}
 	}
@@ -175,7 +177,8 @@ func (s *Snapshot) CommitsToCheck(participant string, watermark uint64) (commits
 }
 
 func (s *state) commitsToCheck(participant string, watermark uint64) (commits []CommitToCheck, complete bool) {
-	d, kept := s.Database(participant), s.kept[participant]
+	d := s.Database(participant)
+	kept := s.kept[participant]
 	found := map[string]CommitToCheck{}
 	consider := func(t *Txn) {
 		if s.mayLack(participant, watermark, t) {
@@ -238,7 +241,8 @@ func (m *Machine) applyRecordCheck(c *fsmpb.RecordCheck) Result {
 		}
 	}
 
-	d.Incomplete, d.IncompleteSinceMS = c.GetIncomplete(), c.GetIncompleteSinceMs()
+	d.Incomplete = c.GetIncomplete()
+	d.IncompleteSinceMS = c.GetIncompleteSinceMs()
 	m.setDatabase(participant, &d)
 
 	for i, commit := range c.GetCommits() {
@@ -249,7 +253,8 @@ func (m *Machine) applyRecordCheck(c *fsmpb.RecordCheck) Result {
 		if lacksMore := commit.GetLostBranches()&^kept.lostBranches != 0; lacksMore {
 			kept.acknowledged = false
 		}
-		kept.txn, kept.lostBranches = records[i], commit.GetLostBranches()
+		kept.txn = records[i]
+		kept.lostBranches = commit.GetLostBranches()
 		kept.dropped = m.kept.dropped(commit.GetId()) != nil
 		m.storeKept(participant, kept)
 	}

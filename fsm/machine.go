@@ -74,7 +74,8 @@ func (m *Machine) Apply(index, term uint64, entry []byte) ([]Result, error) {
 		if err != nil {
 			return nil, fmt.Errorf("command %d: %w", i, err)
 		}
-		r.Index, r.Term = index, term
+		r.Index = index
+		r.Term = term
 		results[i] = r
 	}
 	m.index = index

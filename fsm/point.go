@@ -16,10 +16,14 @@ const pointAuditRecords = 100
 // decision that they still need.
 func (m *Machine) SnapshotWithoutTransactions() *Snapshot {
 	s := m.state
-	s.nodes, s.participants, s.attempts = maps.Clone(m.nodes), maps.Clone(m.participants), slices.Clone(m.attempts)
+	s.nodes = maps.Clone(m.nodes)
+	s.participants = maps.Clone(m.participants)
+	s.attempts = slices.Clone(m.attempts)
 	s.audit = slices.Clone(m.audit[max(0, len(m.audit)-pointAuditRecords):])
-	s.txns, s.kept = nil, nil
-	s.finished, s.forgottenFinish = finishedTxns{forgottenRecord: m.index}, m.index
+	s.txns = nil
+	s.kept = nil
+	s.finished = finishedTxns{forgottenRecord: m.index}
+	s.forgottenFinish = m.index
 	return &Snapshot{s}
 }
 

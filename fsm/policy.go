@@ -47,7 +47,9 @@ func (m *Machine) Policy() *Policy { return m.policy }
 // Clone returns a copy whose maps and list may be modified.
 func (p *Policy) Clone() *Policy {
 	next := *p
-	next.Grants, next.Tokens, next.Revoked = map[string]*Grant{}, map[string]*Token{}, slices.Clone(p.Revoked)
+	next.Grants = map[string]*Grant{}
+	next.Tokens = map[string]*Token{}
+	next.Revoked = slices.Clone(p.Revoked)
 	maps.Copy(next.Grants, p.Grants)
 	maps.Copy(next.Tokens, p.Tokens)
 	return &next
@@ -89,7 +91,8 @@ func (m *Machine) applySetPolicy(index uint64, c *fsmpb.SetPolicy) Result {
 		return rejection(KindPolicyChanged, "")
 	}
 	slices.Sort(next.Revoked)
-	next.Version, next.Revoked = index, slices.Compact(next.Revoked)
+	next.Version = index
+	next.Revoked = slices.Compact(next.Revoked)
 	m.policy = next
 	return Result{}
 }
@@ -101,7 +104,9 @@ func (m *Machine) setTrustDomain(index uint64, domain string) {
 		return
 	}
 	next := *m.policy
-	next.Version, next.TrustDomain, next.Tokens = index, domain, nil
+	next.Version = index
+	next.TrustDomain = domain
+	next.Tokens = nil
 	m.policy = &next
 }
 

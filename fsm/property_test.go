@@ -27,7 +27,8 @@ func drawCommand(t *rapid.T, m *Machine, term uint64) *fsmpb.Command {
 	a := drawAttempt(t, term)
 	branches := rapid.IntRange(0, 3).Draw(t, "branches")
 	if x != nil && rapid.IntRange(0, 7).Draw(t, "fits") > 0 {
-		a, branches = x.Attempt, len(x.Branches)
+		a = x.Attempt
+		branches = len(x.Branches)
 	}
 	switch rapid.IntRange(0, 36).Draw(t, "kind") {
 	case 29, 30, 31, 32, 33, 34, 35, 36:

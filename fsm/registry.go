@@ -83,7 +83,8 @@ func (p *Participant) Detached() bool { return len(p.Endpoints) == 0 }
 func (m *Machine) DetachParticipants() {
 	for _, p := range m.Participants() {
 		detached := *p
-		detached.Endpoints, detached.Returned = nil, false
+		detached.Endpoints = nil
+		detached.Returned = false
 		m.participants[p.Name] = &detached
 	}
 }
@@ -112,7 +113,8 @@ func (m *Machine) applyRegister(index uint64, c *fsmpb.RegisterParticipant) Resu
 	case old.State == ParticipantRemoved:
 		return rejection(KindParticipantClosed, old.Name+" was removed")
 	case old.Incarnation == "" || c.GetIncarnation() == "" || old.Incarnation == c.GetIncarnation() || c.GetAccept():
-		p.Name, p.Incarnation = old.Name, cmp.Or(p.Incarnation, old.Incarnation)
+		p.Name = old.Name
+		p.Incarnation = cmp.Or(p.Incarnation, old.Incarnation)
 		if c.GetJoin() && !old.Stopped {
 			if p.Endpoints = union(old.Endpoints, p.Endpoints); len(p.Endpoints) > MaxEndpoints {
 				return malformed("endpoints: at most 16, including those already registered")
@@ -160,11 +162,13 @@ func (m *Machine) applyRemove(c *fsmpb.RemoveParticipant) Result {
 	if len(c.GetEndpoints()) > 0 {
 		remaining := slices.DeleteFunc(slices.Clone(old.Endpoints), func(e string) bool { return slices.Contains(c.GetEndpoints(), e) })
 		if len(remaining) == 0 && !old.Detached() {
-			next.Stopped, remaining = true, old.Endpoints[len(old.Endpoints)-1:]
+			next.Stopped = true
+			remaining = old.Endpoints[len(old.Endpoints)-1:]
 		}
 		next.Endpoints = remaining
 	} else if m.unsettled[old.Name] == 0 {
-		next.State, next.Quarantine = ParticipantRemoved, nil
+		next.State = ParticipantRemoved
+		next.Quarantine = nil
 	} else {
 		next.State = ParticipantDraining
 	}
@@ -183,7 +187,8 @@ func (m *Machine) countSettled(participant string) {
 	delete(m.unsettled, participant)
 	if p := m.participants[participant]; p != nil && p.State == ParticipantDraining {
 		next := *p
-		next.State, next.Quarantine = ParticipantRemoved, nil
+		next.State = ParticipantRemoved
+		next.Quarantine = nil
 		m.participants[participant] = &next
 	}
 }

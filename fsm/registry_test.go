@@ -27,7 +27,9 @@ func TestJoin(t *testing.T) {
 	}
 	f.reject(registerWith("db", at(true, many...)), KindMalformed)
 	other := f.apply(registerWith("db", func(c *fsmpb.RegisterParticipant) {
-		c.Join, c.Endpoints, c.Incarnation = true, []string{"other:1"}, "other incarnation"
+		c.Join = true
+		c.Endpoints = []string{"other:1"}
+		c.Incarnation = "other incarnation"
 	}))[0]
 	if other.Rejection == nil || other.Rejection.Kind != KindIncarnation {
 		t.Errorf("other incarnation: %v", other.Rejection)
@@ -143,7 +145,9 @@ func TestIncarnation(t *testing.T) {
 		t.Fatalf("a registration without an incarnation changed it: %+v", got)
 	}
 	other := func(c *fsmpb.RegisterParticipant) {
-		c.Incarnation, c.Endpoints, c.Kind = "a-2", []string{"elsewhere:1"}, "new"
+		c.Incarnation = "a-2"
+		c.Endpoints = []string{"elsewhere:1"}
+		c.Kind = "new"
 	}
 	r := f.apply(registerWith("a", other))[0]
 	if r.Rejection == nil || r.Rejection.Kind != KindIncarnation {

@@ -64,7 +64,8 @@ func (m *Machine) refusal(id, run string) Refusal {
 // applyRefuseRuns refuses each listed run, unless it has begun or already has an equally strong refusal.
 func (m *Machine) applyRefuseRuns(index uint64, c *fsmpb.RefuseRuns) Result {
 	for _, r := range c.GetRuns() {
-		id, run := r.GetId(), r.GetRun()
+		id := r.GetId()
+		run := r.GetRun()
 
 		// The absence of a record proves that the run never committed only if the cluster would still know of a commit.
 		// A record that has shrunk to its outcome no longer names its run, so it could be this run's record.
@@ -106,7 +107,8 @@ func (m *Machine) noteRun(id, run string) {
 // checkRun rejects a Begin if it lists an application branch of another run, or if its run was refused. A run must also
 // state a since, so that a late Begin is still rejected after its refusal has expired (A6).
 func (m *Machine) checkRun(c *fsmpb.Begin) Result {
-	id, run := c.GetId(), c.GetRun()
+	id := c.GetId()
+	run := c.GetRun()
 	for i, b := range c.GetBranches() {
 		if b.GetApplication() && (run == "" || !strings.HasPrefix(string(b.GetPayload()), id+":"+run+":")) {
 			return malformed(fmt.Sprintf("branches[%d]: a branch of this id and run", i))

@@ -11,7 +11,10 @@ import (
 // beginRun returns a Begin of a run. A branch PARTICIPANT=NONCE is an application branch; any other has a payload.
 func beginRun(id, run string, a Attempt, since uint64, branches ...string) *fsmpb.Command {
 	return beginWith(id, a, func(c *fsmpb.Begin) {
-		c.Run, c.Since, c.HasSince, c.Digest = run, since, true, nil
+		c.Run = run
+		c.Since = since
+		c.HasSince = true
+		c.Digest = nil
 		for _, text := range branches {
 			b := &fsmpb.BeginBranch{Participant: text, Payload: []byte("payload")}
 			if participant, nonce, ok := strings.Cut(text, "="); ok {
@@ -26,7 +29,8 @@ func beginRun(id, run string, a Attempt, since uint64, branches ...string) *fsmp
 func refuseRun(id, run string, since ...uint64) *fsmpb.Command {
 	r := &fsmpb.RefuseRuns_Run{Id: id, Run: run}
 	if len(since) > 0 {
-		r.Since, r.HasSince = since[0], true
+		r.Since = since[0]
+		r.HasSince = true
 	}
 	return &fsmpb.Command{Kind: &fsmpb.Command_RefuseRuns{RefuseRuns: &fsmpb.RefuseRuns{Runs: []*fsmpb.RefuseRuns_Run{r}}}}
 }
@@ -138,7 +142,8 @@ func TestForgottenRefusalExpiresItsRun(t *testing.T) {
 
 func TestRefusalIsPresumedBesideAnOutcome(t *testing.T) {
 	f := newFixture(t)
-	since, a := f.index, f.attempt()
+	since := f.index
+	a := f.attempt()
 	f.apply(beginRun("t", "r", a, since, "a=1"), finish("t", a, SettledDone), refuseRun("t", "other", since))
 	f.wantRefusal("t", "other", RefusedCertain)
 	f.apply(forget(0, 0, 10), refuseRun("t", "r", since))

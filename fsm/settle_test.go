@@ -83,7 +83,9 @@ func TestBranchStatus(t *testing.T) {
 	never := f.attempt()
 	gone := f.advance("g", Committed)
 	f.accept(forgetAll())
-	preparing, committing, aborted := f.advance("p", Preparing), f.advance("c", Committing), f.advance("r", Aborted)
+	preparing := f.advance("p", Preparing)
+	committing := f.advance("c", Committing)
+	aborted := f.advance("r", Aborted)
 	f.accept(refuse("refused"))
 	digest := f.m.Txn("p").Branches[0].Digest
 	tests := map[string]struct {

@@ -39,9 +39,13 @@ type Snapshot struct{ state }
 // many finished transactions.
 func (m *Machine) Snapshot() *Snapshot {
 	s := m.state
-	s.nodes, s.participants, s.txns = maps.Clone(m.nodes), maps.Clone(m.participants), maps.Clone(m.txns)
-	s.finished, s.kept = m.finished.clone(), m.kept.clone()
-	s.attempts, s.audit = slices.Clone(m.attempts), slices.Clone(m.audit)
+	s.nodes = maps.Clone(m.nodes)
+	s.participants = maps.Clone(m.participants)
+	s.txns = maps.Clone(m.txns)
+	s.finished = m.finished.clone()
+	s.kept = m.kept.clone()
+	s.attempts = slices.Clone(m.attempts)
+	s.audit = slices.Clone(m.audit)
 	return &Snapshot{s}
 }
 
@@ -123,7 +127,9 @@ func (s *state) items(write func(*fsmpb.Item)) {
 	item := &fsmpb.Item{Kind: &fsmpb.Item_Record{Record: p}}
 	for n := s.finished.records.first; n < s.finished.records.end; n++ {
 		r := s.finished.records.at(n)
-		p.Position, p.Txn, p.Outcome = r.position, append(p.Txn[:0], r.encoded...), r.appendTo(p.Outcome[:0])
+		p.Position = r.position
+		p.Txn = append(p.Txn[:0], r.encoded...)
+		p.Outcome = r.appendTo(p.Outcome[:0])
 		write(item)
 	}
 }
@@ -133,8 +139,14 @@ func (m *Machine) restore(item *fsmpb.Item) bool {
 	switch k := item.GetKind().(type) {
 	case *fsmpb.Item_Header:
 		h := k.Header
-		m.clusterID, m.generation, m.index, m.term, m.leaderID = h.GetClusterId(), h.GetGeneration(), h.GetIndex(), h.GetTerm(), h.GetLeaderId()
-		m.forgottenFinish, m.finished.forgottenRecord, m.idsLost = h.GetForgottenFinish(), h.GetForgottenRecord(), h.GetIdsLost()
+		m.clusterID = h.GetClusterId()
+		m.generation = h.GetGeneration()
+		m.index = h.GetIndex()
+		m.term = h.GetTerm()
+		m.leaderID = h.GetLeaderId()
+		m.forgottenFinish = h.GetForgottenFinish()
+		m.finished.forgottenRecord = h.GetForgottenRecord()
+		m.idsLost = h.GetIdsLost()
 		m.policy = policyFrom(h.GetPolicy())
 	case *fsmpb.Item_Node:
 		m.announce(k.Node)
@@ -151,7 +163,8 @@ func (m *Machine) restore(item *fsmpb.Item) bool {
 		}
 		m.store(nil, txnFrom(t))
 	case *fsmpb.Item_KeptCommit:
-		c, t := k.KeptCommit, new(fsmpb.Txn)
+		c := k.KeptCommit
+		t := new(fsmpb.Txn)
 		if proto.Unmarshal(c.GetTxn(), t) != nil {
 			return false
 		}

@@ -106,8 +106,10 @@ func TestMessagesKeepEveryField(t *testing.T) {
 		Token       *Token
 	}
 	fillAll(reflect.ValueOf(&want).Elem(), new(uint8))
-	want.Txn.OutcomeOnly, want.Txn.digest = false, &Digest{1}
-	want.Policy.Grants, want.Policy.Tokens = map[string]*Grant{want.Grant.Identity: want.Grant}, map[string]*Token{want.Token.ID: want.Token}
+	want.Txn.OutcomeOnly = false
+	want.Txn.digest = &Digest{1}
+	want.Policy.Grants = map[string]*Grant{want.Grant.Identity: want.Grant}
+	want.Policy.Tokens = map[string]*Token{want.Token.ID: want.Token}
 	audit := want.Audit.proto()
 	for _, pair := range [][2]any{
 		{decodeTxn(encodeTxn(want.Txn)), want.Txn},

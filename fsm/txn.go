@@ -244,9 +244,11 @@ func (t *Txn) Heuristic() Heuristic {
 		case b.Settled == HeuristicHazard:
 			return MaybeMixed
 		case b.Settled == HeuristicCommit:
-			found, committed = true, true
+			found = true
+			committed = true
 		case b.Settled == HeuristicRollback, b.Settled == Lost:
-			found, rolledBack = true, true
+			found = true
+			rolledBack = true
 		case b.Settled == GivenUp || b.Vote == VoteReadOnly && t.State.Commit():
 		case t.State.Commit():
 			committed = true

@@ -80,7 +80,8 @@ func DefaultConfig() Config {
 	// Thirty seconds at full load write about 100 MB of log, and the log file never shrinks.
 	c.SnapshotInterval = 30 * time.Second
 	// At full load an entry holds hundreds of commands, so 4096 entries are about 8 s or 60 MB.
-	c.TrailingLogs, c.SnapshotThreshold = 4096, 4096
+	c.TrailingLogs = 4096
+	c.SnapshotThreshold = 4096
 	return Config{
 		Cluster: c,
 		Config: coordinator.Config{

@@ -80,7 +80,8 @@ func (n *Node) pages() map[string]http.Handler {
 
 // readyz reports ready if this node leads or can forward to a leader. With ?leader=1 only the leader is ready.
 func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
-	leads, leader := n.Leads(), n.replica.LeaderID()
+	leads := n.Leads()
+	leader := n.replica.LeaderID()
 	switch {
 	case n.draining.Load():
 		http.Error(w, "shutting down", http.StatusServiceUnavailable)

@@ -29,7 +29,8 @@ const (
 // cluster removes the old member, and only after that the old data moves to a subdirectory. A node that replaces
 // another id removes that member once it votes, even after a restart. Join changes nothing if the cluster refuses.
 func Join(ctx context.Context, cfg Config, members []string) error {
-	id, path := cfg.Cluster.NodeID, cfg.Cluster.DataDir
+	id := cfg.Cluster.NodeID
+	path := cfg.Cluster.DataDir
 	switch dir, err := datadir.Open(path, id); {
 	case err == nil:
 		self := dir.Identity()
@@ -77,7 +78,8 @@ func (c Config) client(nodes []string) (*client.Client, error) {
 
 // followMembership completes this node's join, and makes Run return after its removal or if it must join.
 func (n *Node) followMembership(ctx context.Context) {
-	joining, reported := n.replica.Status().Joined > 0, time.Now()
+	joining := n.replica.Status().Joined > 0
+	reported := time.Now()
 	for ; !n.replica.IsRemoved(); retry.Sleep(ctx, membershipEvery) {
 		if ctx.Err() != nil {
 			return

@@ -13,7 +13,8 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 	metric := func(kind prometheus.ValueType, name, help string, v float64, labels ...string) { // name, value, ...
 		var names, values []string
 		for i := 0; i < len(labels); i += 2 {
-			names, values = append(names, labels[i]), append(values, labels[i+1])
+			names = append(names, labels[i])
+			values = append(values, labels[i+1])
 		}
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc("concordat_"+name, help, names, nil), kind, v, values...)
 	}
@@ -75,7 +76,10 @@ func (n *Node) collectState(gauge coordinator.GaugeFunc) {
 	unfinished := map[string]int{}
 	var live, finished, outcomes, manual int
 	n.replica.View(func(m *fsm.Machine) {
-		live, finished, outcomes, manual = m.UnfinishedCount(), m.FinishedCount(), m.OutcomeCount(), len(m.NeedsOperator())
+		live = m.UnfinishedCount()
+		finished = m.FinishedCount()
+		outcomes = m.OutcomeCount()
+		manual = len(m.NeedsOperator())
 		for _, p := range m.Participants() {
 			registered[p.State]++
 			// The registry keeps removed names forever. Omit them here.

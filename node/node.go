@@ -110,10 +110,12 @@ func Start(cfg Config) (*Node, error) {
 func (n *Node) open() (err error) {
 	c := &n.cfg.Cluster
 	n.guard = access.NewGuard(auth.Node.Named(c.NodeID), n.cfg.Credentials, n.log)
-	c.Metrics, c.OnPolicy = n.metrics, n.guard.SetPolicy
+	c.Metrics = n.metrics
+	c.OnPolicy = n.guard.SetPolicy
 	if creds := n.cfg.Credentials; creds != nil {
 		creds.SetLogger(n.log)
-		c.Secure, c.TrustDomain = creds.SecureRaft, creds.Self().Domain()
+		c.Secure = creds.SecureRaft
+		c.TrustDomain = creds.Self().Domain()
 	} else {
 		n.log.Warn(auth.InsecureWarning)
 	}
@@ -134,7 +136,8 @@ func (n *Node) open() (err error) {
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,
 		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List, Agents: n.cfg.Agents.Status, Credentials: n.cfg.Credentials,
 	})
-	n.guard.Leader, n.guard.IsMember = n.api, n.api.IsMember
+	n.guard.Leader = n.api
+	n.guard.IsMember = n.api.IsMember
 	calls := meter.NewCalls()
 	n.metrics.MustRegister(calls)
 

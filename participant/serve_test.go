@@ -86,7 +86,8 @@ func TestServiceOfTheExample(t *testing.T) {
 	nodes, stopLeader := certs.FakeLeader()
 	defer stopLeader()
 	var log bytes.Buffer // the handler serialises its writes
-	c.Nodes, c.Logger = nodes, slog.New(slog.NewTextHandler(&log, nil))
+	c.Nodes = nodes
+	c.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	served := make(chan error, 1)

@@ -139,7 +139,9 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	m := &mux.Client{Threshold: muxThreshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
 	server := cfg.peer
 	if node, address := SplitEndpoint(addr); node != "" && cfg.peer.Role == auth.Participant {
-		addr, server, m.Metadata = address, auth.Node.Named(node), []string{agentKey, cfg.peer.Name}
+		addr = address
+		server = auth.Node.Named(node)
+		m.Metadata = []string{agentKey, cfg.peer.Name}
 	}
 	if err := CheckAddress("address", addr); err != nil {
 		return nil, err
@@ -175,7 +177,8 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	}
 	var participant string
 	if cfg.peer.Role == auth.Participant {
-		participant, grpcOpts = cfg.peer.Name, append(grpcOpts, grpc.WithMaxHeaderListSize(maxHeaderBytes))
+		participant = cfg.peer.Name
+		grpcOpts = append(grpcOpts, grpc.WithMaxHeaderListSize(maxHeaderBytes))
 	}
 	// passthrough: an address is one process, and a scheme such as unix: has no meaning here.
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpcOpts...)

@@ -162,7 +162,8 @@ func fromStatus(st *status.Status) *Error {
 		switch d := d.(type) {
 		case *errdetails.ErrorInfo:
 			if d.GetDomain() == ErrorDomain {
-				e.Reason, e.Details = ErrorReason(d.GetReason()), d.GetMetadata()
+				e.Reason = ErrorReason(d.GetReason())
+				e.Details = d.GetMetadata()
 			}
 		case *errdetails.RetryInfo:
 			e.RetryAfter = d.GetRetryDelay().AsDuration()

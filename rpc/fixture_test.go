@@ -136,7 +136,8 @@ func (f *fixture) call(ctx context.Context, payload string) (string, error) {
 
 // start starts an asynchronous call. It checks that the call completes only once, and that it echoes the payload.
 func (f *fixture) start(payload string, timeout time.Duration) (done chan error, cancel func()) {
-	reply, done := &pb.PrepareResponse{}, make(chan error, 2)
+	reply := &pb.PrepareResponse{}
+	done = make(chan error, 2)
 	var completed atomic.Bool
 	return done, f.conn.InvokeAsync(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Payload: []byte(payload)}, reply, timeout, func(err error) {
 		if again := completed.Swap(true); again || err == nil && string(reply.GetResult()) != payload {

@@ -197,7 +197,8 @@ func TestAsyncCallsFailWithoutConnection(t *testing.T) {
 // for idle streams.
 func TestStopCompletesCallsInFlight(t *testing.T) {
 	withServer(t, func(f *fixture) {
-		release, start := f.block(64, strings.Repeat("x", 40<<10)), time.Now()
+		release := f.block(64, strings.Repeat("x", 40<<10))
+		start := time.Now()
 		var stopping sync.WaitGroup
 		stopping.Go(func() { Stop(f.server, time.Minute) })
 		synctest.Wait()
@@ -229,7 +230,9 @@ func TestSlowReaderGetsBackpressure(t *testing.T) {
 	}
 	withServer(t, func(f *fixture) {
 		const frames = 128 // of 512 KiB; each response repeats the unknown method
-		stream, before, sent := f.openStream(), heap(), new(atomic.Int64)
+		stream := f.openStream()
+		before := heap()
+		sent := new(atomic.Int64)
 		go func() {
 			frame := &pb.CallFrame{Calls: slices.Repeat([]*pb.CarriedCall{{Number: 1 << 21, Method: strings.Repeat("x", 128)}}, 4<<10)}
 			for sent.Load() < frames && stream.Send(frame) == nil {
@@ -283,7 +286,8 @@ func TestFrameAfterAFailure(t *testing.T) {
 func TestMalformedFrame(t *testing.T) {
 	withServer(t, func(f *fixture) {
 		defer f.block(1, "")()
-		stream, frame := f.openStream(), &pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: pb.Participant_Prepare_FullMethodName}}}
+		stream := f.openStream()
+		frame := &pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: pb.Participant_Prepare_FullMethodName}}}
 		frame.ProtoReflect().SetUnknown([]byte{0x0a, 0x02, 0x08}) // a truncated second call
 		f.expectCode(stream.Send(frame), codes.OK)
 		_, err := stream.Recv() // the response to the first call
@@ -343,7 +347,9 @@ func benchmarkCall(b *testing.B, s anyServer, callers int) {
 		b.Fatal(err)
 	}
 	serveEcho(b, s, l)
-	c, payload, before := pb.NewParticipantClient(mustDial(b, l.Addr().String())), make([]byte, 128), cpu()
+	c := pb.NewParticipantClient(mustDial(b, l.Addr().String()))
+	payload := make([]byte, 128)
+	before := cpu()
 	var started atomic.Int64
 	var all sync.WaitGroup
 	b.ResetTimer()

@@ -96,7 +96,8 @@ func sanitize(participant string, response proto.Message, err error) error {
 	case *pb.PrepareResponse: // this case and the next two are part of every transaction, so they avoid reflection
 		r.BlockedBy = Escape(r.GetBlockedBy(), fsm.MaxIDBytes)
 		if reason := r.GetReason(); reason != nil {
-			reason.Participant, reason.Message = participant, Escape(reason.GetMessage(), fsm.MaxReasonBytes)
+			reason.Participant = participant
+			reason.Message = Escape(reason.GetMessage(), fsm.MaxReasonBytes)
 		}
 	case *pb.SettleResponse:
 		r.Message = Escape(r.GetMessage(), fsm.MaxReasonBytes)
@@ -108,7 +109,8 @@ func sanitize(participant string, response proto.Message, err error) error {
 		r.Alerts = r.GetAlerts()[:min(len(r.GetAlerts()), MaxParticipantAlerts)]
 		sanitizeFields(r.ProtoReflect(), maxFields)
 		for _, a := range r.GetAlerts() {
-			a.Source, a.Participant = auth.Participant.Named(participant).String(), participant
+			a.Source = auth.Participant.Named(participant).String()
+			a.Participant = participant
 			a.Name = fsm.Truncate(a.GetName(), fsm.MaxKindBytes)
 			a.Transactions = slices.DeleteFunc(a.Transactions, func(id string) bool { return fsm.CheckID("", id) != nil })
 			if !a.GetStartsAt().IsValid() { // JSON could not express it

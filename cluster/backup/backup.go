@@ -42,7 +42,8 @@ func Write(w io.Writer, s *fsm.Snapshot, at time.Time) error {
 		return err
 	}
 	_, hash := s.Hash()
-	z.Comment, z.ModTime = commentPrefix+hash, at
+	z.Comment = commentPrefix + hash
+	z.ModTime = at
 	if _, err := s.WriteTo(z); err != nil {
 		return err
 	}

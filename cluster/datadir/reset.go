@@ -39,7 +39,9 @@ func Reset(path string, fill func(staging string) (Identity, error)) (err error)
 	if err != nil {
 		return err
 	}
-	id.Format, id.Incarnation, id.Starts = dataFormat, RandomID(), Starts{}.Next()
+	id.Format = dataFormat
+	id.Incarnation = RandomID()
+	id.Starts = Starts{}.Next()
 	if err := writeJSON(filepath.Join(staging, NodeFile), id); err != nil {
 		return err
 	}

@@ -123,7 +123,8 @@ func (n *Notifier) Run(ctx context.Context) {
 				if !failing {
 					n.Logger.Warn("cannot post to the alert webhook; retrying", "error", err)
 				}
-				failing, wait = true, retryAfter
+				failing = true
+				wait = retryAfter
 				break
 			}
 			n.Posts.WithLabelValues("taken").Inc()
@@ -156,7 +157,8 @@ func (n *Notifier) due(posted map[string]message, now time.Time) (due []message)
 		case now.After(m.EndsAt): // the receiver has dropped it
 			delete(posted, key)
 		default:
-			m.EndsAt, m.resolved = now, true
+			m.EndsAt = now
+			m.resolved = true
 			due = append(due, m)
 		}
 	}

@@ -105,7 +105,8 @@ func (r *receiver) RoundTrip(req *http.Request) (*http.Response, error) {
 func (r *receiver) set(status int, alerts ...*pb.Alert) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.status, r.alerts = status, alerts
+	r.status = status
+	r.alerts = alerts
 }
 
 func (r *receiver) wants(history ...string) {

@@ -40,7 +40,8 @@ func Parse(payload []byte) ([]Op, error) {
 	if len(p.Ops) == 0 || len(p.Ops) > maxOps {
 		return nil, badField("ops", fmt.Sprintf("1 to %d operations", maxOps), fmt.Sprint(len(p.Ops)))
 	}
-	ops, elements := make([]Op, len(p.Ops)), 0
+	ops := make([]Op, len(p.Ops))
+	elements := 0
 	for i := range p.Ops {
 		op, err := p.Ops[i].check()
 		if fe, ok := errors.AsType[*fsm.FieldError](err); ok {

@@ -168,7 +168,8 @@ func operations() *rapid.Generator[Op] {
 		case Add:
 			op.Delta = rapid.Int64().Draw(t, "delta")
 			bounds := rapid.Ptr(rapid.Int64(), true)
-			op.Min, op.Max = bounds.Draw(t, "min"), bounds.Draw(t, "max")
+			op.Min = bounds.Draw(t, "min")
+			op.Max = bounds.Draw(t, "max")
 			if op.Min != nil && op.Max != nil && *op.Min > *op.Max {
 				op.Min, op.Max = op.Max, op.Min
 			}

@@ -68,7 +68,8 @@ func (c *Conn) Authenticate(identity string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.authenticated && c.share.Release() {
-		c.authenticated, c.share = true, c.port.authenticated.Take(identity, 1, c.evict)
+		c.share = c.port.authenticated.Take(identity, 1, c.evict)
+		c.authenticated = true
 	}
 }
 

@@ -87,7 +87,8 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	if secured, ok := info.(auth.Info); ok {
 		owner = secured.Peer.String()
 		charged := &chargedConn{Conn: conn, owner: secured.Peer.Identity, longStreams: s.longStreams, share: s.buffers.Take(owner, 0, func() { _ = tracked.Close() })}
-		conn, info = charged, chargedInfo{secured, charged}
+		conn = charged
+		info = chargedInfo{secured, charged}
 	}
 	tracked.Authenticate(owner)
 	return conn, info, nil
@@ -155,7 +156,8 @@ func openStream(ctx context.Context, info *tap.Info, revoked func(auth.Identity)
 	if !ok || secured.Peer.Role == auth.Node && (revoked == nil || !revoked(secured.Peer.Identity)) {
 		return ctx
 	}
-	c, size := secured.conn, StreamBytes
+	c := secured.conn
+	size := StreamBytes
 	for name, values := range info.Header {
 		for _, value := range values {
 			size += len(name) + len(value)
@@ -207,7 +209,8 @@ func (s chargedStream) RecvMsg(m any) error {
 	ctx := s.Context()
 	err := receive(ctx, s.ServerStream.RecvMsg, m, s.oneRequest)
 	if request, ok := m.(proto.Message); ok && s.oneRequest { // the handler keeps it, and no quota of calls covers a stream
-		charge, size := Charger(ctx), proto.Size(request)
+		charge := Charger(ctx)
+		size := proto.Size(request)
 		charge(size)
 		context.AfterFunc(ctx, func() { charge(-size) })
 	}

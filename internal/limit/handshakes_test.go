@@ -36,7 +36,8 @@ func TestAbandonedHandshakes(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		port, foreign := NewConns(), &tls.Config{InsecureSkipVerify: true, Certificates: node.TLSConfig().Certificates}
+		port := NewConns()
+		foreign := &tls.Config{InsecureSkipVerify: true, Certificates: node.TLSConfig().Certificates}
 		connect := func(host byte, handshake func(net.Conn)) (time.Duration, error) {
 			server, client := net.Pipe()
 			go handshake(client)

@@ -38,7 +38,8 @@ func (c *Conn) nextRequest() (reusedAnonymous bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.recordUse(min(c.estimate, handshakeBytes+MaxHeaderBytes)) // earlier requests no longer use memory
-	reusedAnonymous, c.reused = c.reused && !c.authenticated, true
+	reusedAnonymous = c.reused && !c.authenticated
+	c.reused = true
 	return reusedAnonymous
 }
 

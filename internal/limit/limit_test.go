@@ -121,7 +121,8 @@ func TestThrottle(t *testing.T) {
 		if attack.Wait(); runs.Load() != 11 {
 			t.Errorf("%d requests ran in the time of 100, want 11", runs.Load())
 		}
-		idle, start := NewThrottle(func() uint64 { return 0 }), time.Now()
+		idle := NewThrottle(func() uint64 { return 0 })
+		start := time.Now()
 		for range 10 {
 			_ = idle.Do(t.Context(), "operator", work)
 		}

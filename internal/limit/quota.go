@@ -55,7 +55,8 @@ func (q *Quota) Used() int {
 }
 
 func (q *Quota) check(owner string, n int) error {
-	held, free := q.held[owner], q.Capacity-q.counted
+	held := q.held[owner]
+	free := q.Capacity - q.counted
 	if n <= free && held < alpha*free {
 		return nil
 	}
@@ -66,7 +67,8 @@ func (q *Quota) add(owner string, n int) {
 	if q.held == nil {
 		q.held = map[string]int{}
 	}
-	held, largest := q.held[owner], q.Capacity-q.Capacity/(alpha+1)
+	held := q.held[owner]
+	largest := q.Capacity - q.Capacity/(alpha+1)
 	q.used += n
 	q.counted += min(held+n, largest) - min(held, largest)
 	if q.held[owner] = held + n; held+n == 0 {

@@ -64,7 +64,8 @@ func TestTurns(t *testing.T) {
 		"an occasional caller": {3000, 1, true, 3000 * 6, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			turns, server := &Turns{}, make(chan struct{}, slots)
+			turns := &Turns{}
+			server := make(chan struct{}, slots)
 			ctx, cancel := context.WithTimeout(t.Context(), duration+1)
 			defer cancel()
 			var all sync.WaitGroup

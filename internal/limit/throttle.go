@@ -51,7 +51,8 @@ func (t *Throttle) Do(ctx context.Context, owner string, work func() (time.Durat
 	}
 	cost, err := work()
 	if progress := t.progress(); progress != t.seen {
-		t.seen, t.reserved = progress, t.reserved.Add(min(period*cost, maxReserved))
+		t.seen = progress
+		t.reserved = t.reserved.Add(min(period*cost, maxReserved))
 	}
 	return err
 }

@@ -76,7 +76,8 @@ func releaseWithin(d time.Duration, release func()) (now func()) {
 // count counts a call and returns the lane of its owner.
 func (t *Turns) count(owner string) *lane {
 	if age := time.Since(t.second); age >= time.Second {
-		t.second, t.all = time.Now(), t.all.next(age)
+		t.second = time.Now()
+		t.all = t.all.next(age)
 		for owner, l := range t.lanes {
 			if l.usage = l.next(age); l.usage == (usage{}) {
 				delete(t.lanes, owner)

@@ -149,7 +149,8 @@ func (c *Cluster) createProcesses() (failed error) {
 		id := fmt.Sprintf("n%d", i+1)
 		n := &Node{ID: id, RPC: address(id, "7001"), HTTP: address(id, "7201"), Raft: address(id, "7101")}
 		n.Front = advertised(id, n.RPC)
-		c.Nodes, peers = append(c.Nodes, n), append(peers, id+"="+advertised(id, n.Raft))
+		c.Nodes = append(c.Nodes, n)
+		peers = append(peers, id+"="+advertised(id, n.Raft))
 	}
 	for _, n := range c.Nodes {
 		args := []string{
@@ -372,7 +373,8 @@ func (c *Cluster) AskForLeader(ctx context.Context, cl *client.Client) *Node {
 	var term uint64
 	for i, st := range statuses {
 		if st.GetReady() && st.GetTerm() >= term {
-			leader, term = c.Nodes[i], st.GetTerm()
+			leader = c.Nodes[i]
+			term = st.GetTerm()
 		}
 	}
 	return leader

@@ -86,7 +86,8 @@ func (p *Process) StartWith(env ...string) error {
 	}
 	defer theirs.Close()
 	cmd := exec.Command(p.binary, p.args...)
-	cmd.Stdout, cmd.Stderr = out, out
+	cmd.Stdout = out
+	cmd.Stderr = out
 	cmd.ExtraFiles = []*os.File{theirs} // descriptor 3
 	cmd.Env = slices.Concat(os.Environ(), p.env, env, []string{ExitWithEnv + "=3"})
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // only the parent receives Ctrl-C
@@ -98,7 +99,8 @@ func (p *Process) StartWith(env ...string) error {
 		return fmt.Errorf("start %s: %w", p.Name, err)
 	}
 	r := &run{cmd: cmd, exited: make(chan struct{})}
-	p.latest, p.exitExpected = r, false
+	p.latest = r
+	p.exitExpected = false
 	go func() {
 		defer close(r.exited)
 		r.err = cmd.Wait()

@@ -132,7 +132,8 @@ func (r *Relays) forward(inbound net.Conn, child, target string) {
 
 // origin returns the name of the child that opened an accepted connection, or "" if none did.
 func (r *Relays) origin(conn net.Conn) string {
-	pids, inode := r.pids(), socketInode(conn)
+	pids := r.pids()
+	inode := socketInode(conn)
 	for child, pid := range pids {
 		if hasSocket(pid, inode) {
 			return child

@@ -43,7 +43,8 @@ func TestCallsAreCountedByMethodAndCode(t *testing.T) {
 				t.Fatalf("got %v, %v; want one series", families, err)
 			}
 			m := families[0].GetMetric()[0]
-			code, method := m.GetLabel()[0].GetValue(), m.GetLabel()[1].GetValue()
+			code := m.GetLabel()[0].GetValue()
+			method := m.GetLabel()[1].GetValue()
 			if v := m.GetCounter().GetValue(); v != 20 || code != test.code || method != "/s/M" {
 				t.Errorf("counted %v calls of %s with %s, want 20 with %s", v, method, code, test.code)
 			}

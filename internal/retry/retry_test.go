@@ -13,7 +13,8 @@ func TestTriesBackOffUntilContextEnds(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		delays := []time.Duration{0, 4 * time.Second, 8 * time.Second, 12 * time.Second, 12 * time.Second}
-		last, tries := time.Now(), 0
+		last := time.Now()
+		tries := 0
 		for tries = range Tries(ctx, 4*time.Second, 12*time.Second) {
 			if got, want := time.Since(last), delays[tries-1]; (got - want).Abs() > want/4 {
 				t.Errorf("try %d came after %s, want about %s", tries, got, want)

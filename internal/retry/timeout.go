@@ -37,7 +37,8 @@ func (t *Timeout) Observe(took time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if now, needed := time.Now(), min(2*took, MaxTimeout); needed >= t.grown || now.After(t.until) {
-		t.grown, t.until = needed, now.Add(needed)
+		t.grown = needed
+		t.until = now.Add(needed)
 	}
 }
 
@@ -66,7 +67,8 @@ type Overtime struct {
 func (o *Overtime) Took() (took time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	took, o.took = o.took, 0
+	took = o.took
+	o.took = 0
 	return took
 }
 

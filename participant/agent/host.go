@@ -82,7 +82,8 @@ func (h *Host) Start(node Node) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	h.node, h.stopped = &node, map[string]<-chan struct{}{}
+	h.node = &node
+	h.stopped = map[string]<-chan struct{}{}
 	for name, a := range h.agents {
 		h.agents[name] = h.start(name, a.spec)
 	}
@@ -96,7 +97,8 @@ func (h *Host) start(name string, spec Spec) *hosted {
 		return a
 	}
 
-	previous, stopped := h.stopped[name], make(chan struct{})
+	previous := h.stopped[name]
+	stopped := make(chan struct{})
 	h.stopped[name] = stopped
 	go func() {
 		defer close(stopped)

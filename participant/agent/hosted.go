@@ -118,7 +118,10 @@ func (a *hosted) openAndServe(ctx context.Context) error {
 	defer cluster.Close()
 
 	cfg := a.node.Config
-	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.InNode = a.name, store, cluster, true
+	cfg.Name = a.name
+	cfg.ResourceManager = store
+	cfg.Cluster = cluster
+	cfg.InNode = true
 	branches, err := Open(opening, cfg)
 	if err != nil {
 		return err
@@ -134,7 +137,9 @@ func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client
 	o.ctx = ctx
 	registerServices(o.methods, o.server, o.store)
 	a.mu.Lock()
-	a.open, a.problem, a.unregistered = o, nil, errNotRegistered
+	a.open = o
+	a.problem = nil
+	a.unregistered = errNotRegistered
 	a.mu.Unlock()
 
 	o.users.Go(func() { a.stayRegistered(ctx, cluster, o.incarnation) })
@@ -202,7 +207,8 @@ func (a *hosted) stayRegistered(ctx context.Context, cluster *client.Client, inc
 func (a *hosted) setProblem(step error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.problem, a.problemSince = step, time.Now()
+	a.problem = step
+	a.problemSince = time.Now()
 }
 
 // report stores err in one of the agent's two problems, and logs it if a line is due. It ignores the errors of a shutdown.
@@ -235,7 +241,8 @@ func (a *hosted) status() *pb.AgentStatus {
 	st := &pb.AgentStatus{Name: a.name, Settings: a.spec.Summary()}
 	for _, err := range []error{a.unregistered, a.problem} {
 		if err != nil {
-			st.Problem, st.ProblemSeconds = err.Error(), time.Since(a.problemSince).Seconds()
+			st.Problem = err.Error()
+			st.ProblemSeconds = time.Since(a.problemSince).Seconds()
 		}
 	}
 	if a.open != nil {

@@ -74,17 +74,20 @@ func Serve(ctx context.Context, s Service) (err error) {
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
 	s.Config = s.WithDefaults()
-	s.Cluster, s.Logger = c, cmp.Or(s.Logger, hclog.NewNullLogger())
+	s.Cluster = c
+	s.Logger = cmp.Or(s.Logger, hclog.NewNullLogger())
 	s.Guard = access.NewGuard(auth.Participant.Named(s.Name), s.Credentials, s.Logger)
 	s.Guard.Leader = c
-	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
+	registry := prometheus.NewRegistry()
+	calls := meter.NewCalls()
 	registry.MustRegister(slices.Concat(meter.Process(cmp.Or(s.Version, "unknown")), meter.Credentials(s.Credentials), []prometheus.Collector{calls})...)
 	if err := registerCollectors(registry, s.Name, s.ResourceManager); err != nil {
 		return err
 	}
 	// Recover the prepared branches before serving any call.
 	cfg := s.Config
-	cfg.Logger, cfg.Metrics = s.Logger.Named("participant"), registry
+	cfg.Logger = s.Logger.Named("participant")
+	cfg.Metrics = registry
 	branches, err := Open(ctx, cfg)
 	if err != nil {
 		return err
@@ -177,7 +180,8 @@ func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, re
 	}
 	wg.Go(func() { failed <- g.Serve(listener) })
 	_, shared := s.ResourceManager.(sqldb.Database)
-	log, registered := s.Logger.With("participant", s.Name, "endpoint", endpoint), make(chan bool, 1)
+	log := s.Logger.With("participant", s.Name, "endpoint", endpoint)
+	registered := make(chan bool, 1)
 	wg.Go(func() { registered <- !s.NoRegister && register(ctx, c, s.Name, endpoint, shared, log) })
 	s.Logger.Info("serving", "participant", s.Name, "listen", listener.Addr())
 	select {

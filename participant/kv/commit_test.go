@@ -43,7 +43,8 @@ func TestForgetBetweenCheckAndWrite(t *testing.T) {
 // synctest also checks that Close leaves no goroutine.
 func TestCloseEndsWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, young := newStore(t, Options{}), work("young", 5, ops(add("k", 1)))
+		s := newStore(t, Options{})
+		young := work("young", 5, ops(add("k", 1)))
 		mustPrepare(t, s, young)
 		prepared := async(func() error { return errorOf(s.Prepare(t.Context(), work("old", 1, ops(add("k", 1))))) })
 		read := async(func() error { return errorOf(s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"k"}})) })

@@ -193,7 +193,9 @@ func (t *lockTable) takeOver(ref resource.Ref, priority resource.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o := t.prepared[ref.ID]
-	o.Attempt, o.priority, o.decided = ref.Attempt, priority, false
+	o.Attempt = ref.Attempt
+	o.priority = priority
+	o.decided = false
 	for key := range o.held {
 		t.processQueue(key)
 	}

@@ -68,7 +68,10 @@ func (b *lockFixture) wantEmpty() {
 
 func TestWaitDie(t *testing.T) {
 	b := newLockFixture(t)
-	oldest, old, middle, young := b.owner("oldest", 1), b.owner("old", 2), b.owner("middle", 3), b.owner("young", 4)
+	oldest := b.owner("oldest", 1)
+	old := b.owner("old", 2)
+	middle := b.owner("middle", 3)
+	young := b.owner("young", 4)
 	b.wantGranted(b.request(middle, "k", exclusive))
 	b.wantConflict(b.request(young, "k", exclusive), "middle")
 	b.wantConflict(b.request(young, "k", shared), "middle")

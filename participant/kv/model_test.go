@@ -83,7 +83,8 @@ func (n *model) lock(b *modelBranch, ops []kvop.Op) modelVote {
 	}
 	for _, key := range slices.Sorted(maps.Keys(b.locks)) {
 		var holders []string
-		conflict, dies := false, false
+		conflict := false
+		dies := false
 		for id, h := range n.held {
 			if write, holds := h.locks[key]; holds {
 				holders = append(holders, id)

@@ -22,7 +22,8 @@ func Open(ctx context.Context, options Options) (Store, error) {
 		return nil, fmt.Errorf("kv: %w", err)
 	}
 	simulation, _ := ctx.Value(agent.SimulationKey{}).(agent.Simulation)
-	options.sync, options.memTableBytes = simulation.Sync, simulation.MemTableBytes
+	options.sync = simulation.Sync
+	options.memTableBytes = simulation.MemTableBytes
 	s, err := open(options)
 	if err != nil {
 		return nil, err
@@ -48,7 +49,8 @@ func open(options Options) (*kvStore, error) {
 	if err != nil {
 		return nil, fmt.Errorf("kv: %w", err)
 	}
-	s.Store, s.locks.openSnapshot = db, db.Snapshot
+	s.Store = db
+	s.locks.openSnapshot = db.Snapshot
 	return s, nil
 }
 

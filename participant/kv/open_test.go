@@ -83,7 +83,8 @@ func TestPreparedBranchesKeepTheName(t *testing.T) {
 			t.Fatalf("under the name %s: %v", name, err)
 		}
 	}
-	s, w := newStore(t, Options{Name: "payments"}), work("t", 1, ops(add("k", 1)))
+	s := newStore(t, Options{Name: "payments"})
+	w := work("t", 1, ops(add("k", 1)))
 	mustPrepare(t, s, w)
 	wantRefused(s, "billing")
 	s = newStore(t, Options{fs: afterCrash(s), Name: "payments"})

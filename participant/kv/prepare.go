@@ -73,7 +73,9 @@ func (s *kvStore) savePrepared(ctx context.Context, w participant.Work, tx *Tx, 
 		case v.Step == resource.Execute && tx == nil: // Forget has dropped the reason to refuse since mustExecute
 			return false, participant.Transient(errors.New("the journal changed during Prepare"))
 		case v.Step == resource.Execute:
-			v.Entry, v.MustSave, r.KV = v.Entry.Hold(w, result), true, branch
+			v.Entry = v.Entry.Hold(w, result)
+			v.MustSave = true
+			r.KV = branch
 		case v.Step == resource.TakeOver:
 			v.Entry = v.Entry.Inherit(w.Priority)
 		}

@@ -105,7 +105,8 @@ func TestStoreFollowsNaiveModel(t *testing.T) {
 		defer func() { _ = seed.Set("0") }()
 		must(t, seed.Set("3"))
 	}
-	votes, waits := map[string]int{}, 0
+	votes := map[string]int{}
+	waits := 0
 	rapid.Check(t, func(t *rapid.T) {
 		p := &modelChecker{fs: vfs.NewMem(), model: newModel(), works: map[resource.Ref]bool{}}
 		p.open(t)

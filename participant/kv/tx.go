@@ -197,7 +197,9 @@ func (tx *Tx) set(key string, v kvop.Value) error {
 	if tx.bytes > maxBranchBytes {
 		return tx.failf("the branch writes more than %d bytes", maxBranchBytes)
 	}
-	c.value, c.known, c.dirty = v, true, true
+	c.value = v
+	c.known = true
+	c.dirty = true
 	return tx.err
 }
 

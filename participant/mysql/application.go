@@ -329,7 +329,8 @@ func (m *manager) confirmHazards(ctx context.Context, decisions []sqldb.Applicat
 // Markers lists the committed branches that no service watches any more.
 func (m *manager) Markers(ctx context.Context, after string, limit int) (list []sqldb.Marker, err error) {
 	for full := true; full && len(list) < limit && err == nil; { // again only if a row is not a marker
-		rows, want := 0, limit-len(list)
+		rows := 0
+		want := limit - len(list)
 		var secondsPastDeadline int64
 		err = each(ctx, m.control, "SELECT branch, TIMESTAMPDIFF(SECOND, deadline, UTC_TIMESTAMP()) FROM concordat_marker"+
 			" WHERE branch > ? AND participant = ? AND (watched_until IS NULL OR watched_until < UTC_TIMESTAMP()) ORDER BY branch LIMIT ?", []any{&after, &secondsPastDeadline}, func() error {

@@ -42,7 +42,8 @@ func newApplication(t testing.TB) *application {
 	mustExec(t, mariaDB.Admin(), fmt.Sprintf("CREATE USER %sapp@'127.0.0.1' IDENTIFIED BY '%s'", name, mariaDB.Password()),
 		fmt.Sprintf("GRANT SELECT, INSERT, UPDATE, DELETE ON %s.* TO %[1]sapp@'127.0.0.1'", name))
 	must(t, mariaDB.Setup(t.Context(), name, schema.Options{AgentUser: name, AppUsers: []string{name + "app"}}))
-	a.m, a.db = open(t, a.options), connect(t, a.dsn)
+	a.m = open(t, a.options)
+	a.db = connect(t, a.dsn)
 	branchtest.Admit(t, a.m, branchtest.Binding)
 	return a
 }
@@ -409,7 +410,8 @@ func TestApplicationBranchesNeedNoXARecover(t *testing.T) {
 func TestCensusShowsApplicationBranches(t *testing.T) {
 	t.Parallel()
 	a, other := newApplication(t), newApplication(t)
-	ours, theirs := a.prepare(), other.prepare()
+	ours := a.prepare()
+	theirs := other.prepare()
 	census, err := a.m.Census(t.Context())
 	must(t, err)
 	got := map[string]string{}
@@ -458,7 +460,8 @@ func TestApplicationBranchesAfterCrash(t *testing.T) {
 	crashed, undone := a.prepare(), a.prepare()
 	running := a.start(a.conn())
 	must(t, errors.Join(mariaDB.Kill(), mariaDB.Restart(t.Context())))
-	a.m, a.db = open(t, a.options), connect(t, a.dsn)
+	a.m = open(t, a.options)
+	a.db = connect(t, a.dsn)
 	a.mustList(crashed, undone)
 	mustHaveOutcome(t, a.db, crashed, "prepared")
 
@@ -472,7 +475,8 @@ func TestApplicationBranchesAfterCrash(t *testing.T) {
 func TestTimeoutCountsFromTheBegin(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
-	fresh, c := a.prepare(), a.conn()
+	fresh := a.prepare()
+	c := a.conn()
 	slow := a.start(c)
 	mustExec(t, c, "SET @concordat_deadline = @concordat_deadline - INTERVAL 60 SECOND") // as after a minute of work
 	mustExec(t, c, prepareSteps(slow, false)...)

@@ -26,9 +26,11 @@ func (m *manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
 	for _, p := range list {
 		one := &pb.PreparedTransaction{Name: p.name, Owner: p.owner, AgeSeconds: time.Since(p.since).Seconds()}
 		if p.ref.ID != "" {
-			one.Id, one.Attempt = p.ref.ID, rpc.AttemptProto(p.ref.Attempt)
+			one.Id = p.ref.ID
+			one.Attempt = rpc.AttemptProto(p.ref.Attempt)
 		} else if p.owner == sqlbranch.Ours {
-			one.Id, one.Run = p.application.ID, p.application.Run
+			one.Id = p.application.ID
+			one.Run = p.application.Run
 		}
 		census.Prepared = append(census.Prepared, one)
 	}

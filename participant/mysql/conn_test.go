@@ -114,7 +114,8 @@ func TestWorkGetsTheConfiguredDatabase(t *testing.T) {
 		must(t, err)
 		want, err := observe(t.Context(), c, participant.Work{})
 		must(t, err)
-		_, _ = c.Close(), own.Close()
+		_ = c.Close()
+		_ = own.Close()
 		if seen[string(want)] {
 			t.Errorf("%s changes nothing that the test observes: %s", flags, want)
 		}

@@ -73,7 +73,8 @@ type unsafeCache struct {
 // refreshUnsafeObjects reloads the list if it has expired. Other branches use the old list meanwhile, if there is one. It uses s,
 // which is in the journal's role and in no transaction, because another connection may take as long as the branch has.
 func (m *manager) refreshUnsafeObjects(ctx context.Context, s *session) error {
-	cache, now := &m.unsafe, time.Now()
+	cache := &m.unsafe
+	now := time.Now()
 	if cache.objects.Load() == nil {
 		cache.mu.Lock()
 	} else if !cache.mu.TryLock() {
@@ -145,7 +146,8 @@ func readUnsafeObjects(ctx context.Context, db querier, isMariaDB bool) (*unsafe
 		grown = false
 		for _, d := range definitions {
 			if problem := u.reachedBy(d.uses); problem != "" && d.kind[d.name] == "" {
-				d.kind[d.name], grown = problem, true
+				d.kind[d.name] = problem
+				grown = true
 			}
 		}
 	}

@@ -59,7 +59,8 @@ func (m *manager) identifyByLock(ctx context.Context, c *conn) error {
 		return m.identify(ctx, c) // the address has moved, and the error must name the instance that it leads to
 	}
 
-	c.session, c.instance = holder.V, rawConn(control).instance
+	c.session = holder.V
+	c.instance = rawConn(control).instance
 	return nil
 }
 

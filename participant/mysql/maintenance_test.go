@@ -39,7 +39,9 @@ func (a *application) startRebuild(table string) (result func() error) {
 func TestMaintenanceDoesNotBlockApplicationBranches(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
-	committed, orphan, c := a.prepare(), a.prepare(), a.conn()
+	committed := a.prepare()
+	orphan := a.prepare()
+	c := a.conn()
 	held := a.start(c)
 	mustExec(t, c, "CALL concordat_hold_branch()")
 	mustExec(t, c, prepareSteps(held, false)...)
@@ -47,7 +49,8 @@ func TestMaintenanceDoesNotBlockApplicationBranches(t *testing.T) {
 	for _, table := range []string{"migration", "participant", "owner", "overlay", "allowed"} { // no branch has locked these
 		must(t, execOn(branchtest.Context(t), mariaDB.Admin(), "ALTER TABLE "+a.m.server.Table("concordat_"+table)+" FORCE"))
 	}
-	markersRebuilt, countsRebuilt := a.startRebuild(a.m.server.Table("concordat_marker")), a.startRebuild("counts")
+	markersRebuilt := a.startRebuild(a.m.server.Table("concordat_marker"))
+	countsRebuilt := a.startRebuild("counts")
 	if _, err := begin(c, newRun(), false); errorNumber(err) != errLockTimeout {
 		t.Errorf("a new branch gets %v, want a lock timeout", err)
 	}
@@ -73,7 +76,9 @@ func TestMaintenanceDoesNotBlockSubmittedBranches(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
 	insert := plain("INSERT INTO counts VALUES ('committed', 1)")
-	first, takeover, undone := sqlWork("a", 1, insert), sqlWork("a", 2, insert), sqlWork("b", 3, plain("INSERT INTO counts VALUES ('undone', 1)"))
+	first := sqlWork("a", 1, insert)
+	takeover := sqlWork("a", 2, insert)
+	undone := sqlWork("b", 3, plain("INSERT INTO counts VALUES ('undone', 1)"))
 	for _, w := range []resource.Work{first, takeover, undone} {
 		mustPrepare(t, a.m, w)
 	}
@@ -152,7 +157,8 @@ func TestRebuildKeepsTheWritesOfAStoppedAgent(t *testing.T) {
 		delayEndOfSession(t, conn)
 		return count(ctx, conn, w)
 	}
-	stopped, w := open(t, options), work("a", 1, "committed")
+	stopped := open(t, options)
+	w := work("a", 1, "committed")
 	mustPrepare(t, stopped, w)
 	rebuilt := a.startRebuild("counts")
 
@@ -195,7 +201,8 @@ func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
 	const partitioned = "PARTITION BY HASH (k) PARTITIONS 2"
 	rebuild, index := "OPTIMIZE TABLE t", "CREATE INDEX i ON t (n)"
 	if !newApplication(t).m.server.HasSafeOnlineDDL() {
-		rebuild, index = "ALTER TABLE t FORCE, LOCK=SHARED", index+" LOCK=SHARED"
+		rebuild = "ALTER TABLE t FORCE, LOCK=SHARED"
+		index = index + " LOCK=SHARED"
 	}
 
 	for _, test := range []struct{ layout, statement string }{
@@ -211,7 +218,8 @@ func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
 			t.Parallel()
 			dsn, db := newDatabase(t)
 			mustExec(t, db, "CREATE TABLE t (k INT PRIMARY KEY, n INT) "+test.layout)
-			m, w := open(t, Options{DSN: dsn}), next(plain("INSERT INTO t VALUES (1, 7)"))
+			m := open(t, Options{DSN: dsn})
+			w := next(plain("INSERT INTO t VALUES (1, 7)"))
 			mustPrepare(t, m, w)
 
 			admin := connect(t, mariaDB.AdminDSN(databaseOf(dsn))+"?innodb_lock_wait_timeout=600")

@@ -134,7 +134,8 @@ func Open(ctx context.Context, options Options) (Store, error) {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
 	if options.Work == nil {
-		options.Work, options.MaxBranches = sqlbranch.RefusePayload, min(options.MaxBranches, sqlbranch.MaxRefusing)
+		options.Work = sqlbranch.RefusePayload
+		options.MaxBranches = min(options.MaxBranches, sqlbranch.MaxRefusing)
 	}
 	sizes := sizePools(options.MaxBranches, options.MaxConnections)
 	options.MaxBranches = sizes.maxBranches
@@ -170,14 +171,16 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	sqlbranch.StartConnectTimeout(ctx, &m.connectTimeout)
 
 	control, branches := cfg.Clone(), cfg.Clone()
-	control.ClientFoundRows, control.InterpolateParams = true, true
+	control.ClientFoundRows = true
+	control.InterpolateParams = true
 	control.Params["sql_safe_updates"] = "0"                            // it would refuse the statement that deletes markers
 	if err := control.Apply(mysql.Charset("utf8mb4", "")); err != nil { // interpolation is unsafe in some others
 		return err
 	}
 	if m.allowsSQL = sqlbranch.SameFunc(m.options.Work, Statements); m.allowsSQL {
 		// As in PostgreSQL, rows counts the rows that match, and results have the database's time format.
-		branches.ClientFoundRows, branches.ParseTime = true, false
+		branches.ClientFoundRows = true
+		branches.ParseTime = false
 	}
 	plain, err := mysql.NewConnector(cfg)
 	if err != nil {
@@ -191,13 +194,15 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 		cfg.DialFunc = dialForPools
 		plain, invalid := mysql.NewConnector(cfg)
 		err = errors.Join(err, invalid)
-		k.Connector, k.m = plain, m
+		k.Connector = plain
+		k.m = m
 		db := sql.OpenDB(&poolConnector{&k, make(chan struct{}, maxConnecting), make(chan driver.Conn)})
 		db.SetMaxOpenConns(size)
 		db.SetMaxIdleConns(size)
 		return db
 	}
-	control.Params["wait_timeout"], control.Params["lock_wait_timeout"] = controlWaitTimeout, tableLockTimeout
+	control.Params["wait_timeout"] = controlWaitTimeout
+	control.Params["lock_wait_timeout"] = tableLockTimeout
 	m.control = pool(control, m.sizes.control, sqlbranch.MaxConnecting, connector{isolation: "READ COMMITTED"})
 	m.control.SetConnMaxIdleTime(controlIdleTime)
 	m.plain, _ = mysql.NewConnector(control) // pool has reported the error
@@ -255,7 +260,8 @@ func parseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 		cfg.Params = map[string]string{}
 	}
 	// XA START fails in an implicit transaction, and lock waits must be short (P12).
-	cfg.Params["autocommit"], cfg.Params["innodb_lock_wait_timeout"] = "1", "1"
+	cfg.Params["autocommit"] = "1"
+	cfg.Params["innodb_lock_wait_timeout"] = "1"
 	// A limit for the whole server would hide markers and journal entries from the agent.
 	cfg.Params["sql_select_limit"] = myschema.NoSelectLimit
 	return cfg, nil

@@ -13,7 +13,8 @@ import (
 // Open explains each misconfiguration and never reveals the password. Only an unreachable server is transient.
 func TestOpenRefuses(t *testing.T) {
 	dsn, _ := newDatabase(t)
-	db, secret := mariaDB.Admin(), mariaDB.Password()
+	db := mariaDB.Admin()
+	secret := mariaDB.Password()
 	server := "@tcp(" + mariaDB.Address() + ")"
 	name := databaseOf(dsn)
 	// without returns the DSN of a new database whose journal's role lacks a privilege.

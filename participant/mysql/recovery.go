@@ -38,7 +38,9 @@ func (m *manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 		p := xaBranch{name: xidLiteral(data[:global], data[global:], format)}
 		p.ref, p.owner = owner.ParseXID(data[:global], data[global:])
 		if b, ok := receipt.ParseBranch(string(data[:global]) + ":" + string(data[global:])); ok && global == len(b.ID+":"+b.Run) {
-			p.application, p.owner, p.name = b, owner.Whose(b), fmt.Sprintf("'%s','%s',%d", data[:global], data[global:], format)
+			p.application = b
+			p.owner = owner.Whose(b)
+			p.name = fmt.Sprintf("'%s','%s',%d", data[:global], data[global:], format)
 		}
 		m.checkFormat(p.name, format)
 		list = append(list, p)
@@ -59,10 +61,12 @@ type firstSeen struct {
 func (f *firstSeen) fill(list []xaBranch) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	next, now := make(map[string]time.Time, len(list)), time.Now()
+	next := make(map[string]time.Time, len(list))
+	now := time.Now()
 	for i, p := range list {
 		at := cmp.Or(f.at[p.name], now)
-		next[p.name], list[i].since = at, at
+		next[p.name] = at
+		list[i].since = at
 	}
 	f.at = next
 }

@@ -27,7 +27,8 @@ import (
 func TestKillOfTheDatabase(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "INSERT INTO counts VALUES ('ann', 1000), ('bob', 1000)")
-	killAt, before := 0, false
+	killAt := 0
+	before := false
 	around := func(write func() error) error {
 		if killAt--; killAt != 0 {
 			return write()
@@ -46,7 +47,8 @@ func TestKillOfTheDatabase(t *testing.T) {
 		}
 		return err
 	}
-	n, moved := uint64(0), int64(0)
+	n := uint64(0)
+	moved := int64(0)
 	for step, writes := range map[string]int{"prepare": 1, "commit": 1, "rollback": 3} {
 		for at := 1; at <= writes; at++ {
 			for _, before = range []bool{true, false} {
@@ -394,7 +396,8 @@ func TestCensusReportsBlockedSessions(t *testing.T) {
 	}
 	eventually.NoError(t, check)
 	mustPrepare(t, m, work("first", 1, "first"))
-	blocked["first"], blocked["strange"] = nil, nil
+	blocked["first"] = nil
+	blocked["strange"] = nil
 	eventually.NoError(t, check)
 }
 
@@ -403,7 +406,9 @@ func TestTransactionsNeedNoXARecover(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	m := open(t, Options{DSN: dsn, Work: count})
 	before := xaRecovers(t)
-	committed, undone, refused := work("a", 1, "a"), work("b", 2, "b"), work("c", 3, "refuse:c")
+	committed := work("a", 1, "a")
+	undone := work("b", 2, "b")
+	refused := work("c", 3, "refuse:c")
 	mustRun(t, m, committed)
 	mustPrepare(t, m, undone)
 	mustAbort(t, m, refused, pb.Reason_CONDITION)

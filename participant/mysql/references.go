@@ -70,7 +70,8 @@ func findReferences(sql, database string) (found references) {
 				clause = ""
 			}
 		case t.text == ")" && len(outer) > 0:
-			clause, outer = outer[len(outer)-1], outer[:len(outer)-1]
+			clause = outer[len(outer)-1]
+			outer = outer[:len(outer)-1]
 		case t.text == "," && slices.Contains(conditions, clause):
 			clause = "from"
 		case t.text == "update" && previous == "key": // ON DUPLICATE KEY UPDATE

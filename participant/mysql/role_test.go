@@ -106,7 +106,9 @@ func TestWorkKeepsDefaultRoles(t *testing.T) {
 	t.Parallel()
 	dsn, _ := newDatabase(t)
 	name := databaseOf(dsn)
-	user, role, journal := name+"@'127.0.0.1'", name+"_role", "concordat_"+name
+	user := name + "@'127.0.0.1'"
+	role := name + "_role"
+	journal := "concordat_" + name
 	mustExec(t, mariaDB.Admin(), "CREATE ROLE "+role, "GRANT "+role+" TO "+user)
 	for defaults, want := range either(
 		map[string]string{role + " FOR ": role, journal + " FOR ": "NONE"},

@@ -53,7 +53,8 @@ func (m *manager) start(ctx context.Context, branch resource.Ref) (*session, err
 		s.destroy()
 		return nil, err
 	}
-	s.branch, s.xid = branch, m.xid(branch)
+	s.branch = branch
+	s.xid = m.xid(branch)
 	if err := execOn(ctx, s.conn, "XA START "+s.xid); err != nil {
 		s.destroy()
 		return nil, err

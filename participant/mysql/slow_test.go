@@ -59,7 +59,8 @@ func TestUseEndsTheWaitForAFormerInstance(t *testing.T) {
 	defer c.Close()
 	m.Use(rawConn(c).instance)
 
-	ctx, ended := branchtest.Context(t), make(chan error, 1)
+	ctx := branchtest.Context(t)
+	ended := make(chan error, 1)
 	go func() { ended <- execOn(ctx, c, "DO SLEEP(601)") }()
 	eventually.True(t, "the statement runs", func() (runs bool) {
 		must(t, mariaDB.Admin().QueryRowContext(ctx, "SELECT COUNT(*) FROM information_schema.processlist WHERE info = 'DO SLEEP(601)'").Scan(&runs))

@@ -55,7 +55,8 @@ func (m *manager) LogPosition(ctx context.Context) (string, error) {
 	var position uint64
 	columns := []any{&file, &position}
 	if !m.server.MariaDB {
-		query, columns = m.server.SQLBinaryLogStatus(), append(columns, new(any), new(any), new(any))
+		query = m.server.SQLBinaryLogStatus()
+		columns = append(columns, new(any), new(any), new(any))
 	}
 
 	err := m.control.QueryRowContext(ctx, query).Scan(columns...)

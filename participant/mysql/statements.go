@@ -78,7 +78,8 @@ func read(i int, rows *sql.Rows, columns []*sql.ColumnType, results *statements.
 	raw := make([]sql.RawBytes, len(columns))
 	dest := make([]any, len(columns))
 	for j, c := range columns {
-		names[j], dest[j] = c.Name(), &raw[j]
+		names[j] = c.Name()
+		dest[j] = &raw[j]
 	}
 	results.Open(i, names)
 	values := make([]statements.Value, len(columns))

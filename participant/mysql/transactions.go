@@ -38,7 +38,8 @@ type transactionList struct {
 
 // runningSessions maps each session that now has an InnoDB transaction to whether it is waiting for a lock.
 func (m *manager) runningSessions(ctx context.Context) (map[uint64]bool, error) {
-	l, now := &m.transactions, time.Now()
+	l := &m.transactions
+	now := time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.started.After(now) {
@@ -55,7 +56,8 @@ func (m *manager) runningSessions(ctx context.Context) (map[uint64]bool, error) 
 			return nil, err
 		}
 		if fresh {
-			l.started, l.waiting = started, sessions
+			l.started = started
+			l.waiting = sessions
 			return sessions, nil
 		}
 	}

@@ -97,7 +97,8 @@ func TestOtherFormatIDIsReported(t *testing.T) {
 // The agent cannot know who rolled a branch back, so it names the server's crash recovery too.
 func TestLostBranchIsNotBlamedOnlyOnAnOperator(t *testing.T) {
 	a := newApplication(t)
-	submitted, interactive := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('submitted', 1)")), a.prepare()
+	submitted := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('submitted', 1)"))
+	interactive := a.prepare()
 	mustPrepare(t, a.m, submitted)
 	mustExec(t, a.db, "XA ROLLBACK "+a.m.xid(submitted.Ref), "XA ROLLBACK "+xidOf(interactive))
 

@@ -176,7 +176,8 @@ func (s *store) finishApplications(ctx context.Context, calls []*applicationCall
 		all.Go(func() {
 			var err error
 			if *c.result, err = s.finishApplication(ctx, c); err != nil {
-				c.gone, c.result.Message = isCode(err, undefinedGID), err.Error()
+				c.gone = isCode(err, undefinedGID)
+				c.result.Message = err.Error()
 			}
 		})
 	}

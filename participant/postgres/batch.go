@@ -114,7 +114,8 @@ func (s *store) rollbackBatch(refs map[string]resource.Ref) (confirmed map[resou
 		var ids, busy []string
 		var keys []int64
 		for id := range refs {
-			ids, keys = append(ids, id), append(keys, s.owner().LockKey(id))
+			ids = append(ids, id)
+			keys = append(keys, s.owner().LockKey(id))
 		}
 		lock := &pgx.Batch{}
 		lock.Queue("SELECT id FROM unnest($1::text[], $2::bigint[]) AS u(id, key) WHERE NOT pg_try_advisory_lock(key)", ids, keys).Query(collect(&busy))

@@ -27,7 +27,8 @@ func prepareMany(t *testing.T, s *store, prefix string, n int) (list []participa
 		id := fmt.Sprint(prefix, i)
 		w := work(id, uint64(i)+1, addOne(id))
 		mustPrepare(t, s, w)
-		list, refs[id] = append(list, w), w.Ref
+		list = append(list, w)
+		refs[id] = w.Ref
 	}
 	return list, refs
 }
@@ -63,7 +64,8 @@ func TestBatchSkipsUnusualBranches(t *testing.T) {
 			refused, again := work("t6", 50, addOne("t6")), work("t6", 51, addOne("t6"))
 			mustSettle(t, s.Rollback, refused, done)
 			mustPrepare(t, s, again)
-			list, refs["t6"] = append(list, again), again.Ref
+			list = append(list, again)
+			refs["t6"] = again.Ref
 
 			settle, batches := deciding(s, c.d)
 			confirmed := batches.run(refs)
@@ -175,7 +177,8 @@ func TestTombstoneBatch(t *testing.T) {
 func TestBatcher(t *testing.T) { synctest.Test(t, testBatcher) }
 
 func testBatcher(t *testing.T) {
-	started, resume := make(chan int, 10), make(chan struct{})
+	started := make(chan int, 10)
+	resume := make(chan struct{})
 	b := &batcher{maxSize: 3, parallel: 1, run: func(refs map[string]resource.Ref) map[resource.Ref]bool {
 		started <- len(refs)
 		<-resume

@@ -40,9 +40,11 @@ func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 			case p.GetDatabase() != conn.Config().Database:
 				p.Owner = sqlbranch.OtherParticipant
 			case isApplication:
-				p.Id, p.Run = app.ID, app.Run
+				p.Id = app.ID
+				p.Run = app.Run
 			default:
-				p.Id, p.Attempt = ref.ID, rpc.AttemptProto(ref.Attempt)
+				p.Id = ref.ID
+				p.Attempt = rpc.AttemptProto(ref.Attempt)
 			}
 			return p, err
 		})

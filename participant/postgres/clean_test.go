@@ -53,7 +53,8 @@ func TestNextBranchHasACleanSession(t *testing.T) {
 		"transaction ended inside": {Options{Work: execute}, "COMMIT; %; BEGIN"},
 	} {
 		t.Run(path, func(t *testing.T) {
-			test.o.DSN, test.o.MaxBranches = server.AdminDSN(name), 1 // a superuser with a single session
+			test.o.DSN = server.AdminDSN(name)
+			test.o.MaxBranches = 1 // a superuser with a single session
 			s := mustOpen(t, test.o)
 			branchtest.Bind(t, s)
 			branch := func(template, text string) participant.Work {

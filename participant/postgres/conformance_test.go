@@ -80,7 +80,8 @@ func TestConformanceOfAFunction(t *testing.T) {
 	t.Parallel()
 	b := newFixture(t, server)
 	h := b.harness()
-	h.CrashAtWrite, h.Schedules = nil, 3 // TestConformance runs more
+	h.CrashAtWrite = nil
+	h.Schedules = 3 // TestConformance runs more
 	h.Open = func(ctx context.Context) (resource.Manager, error) {
 		return b.open(ctx, Options{Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 			key, refused := strings.CutPrefix(string(w.Payload), "refuse:")
@@ -101,7 +102,8 @@ func TestConformanceWhenSerializable(t *testing.T) {
 	b := newFixture(t, server)
 	b.dsn += serializable
 	h := b.harness()
-	h.CrashAtWrite, h.Schedules = nil, 2 // TestConformance runs more
+	h.CrashAtWrite = nil
+	h.Schedules = 2 // TestConformance runs more
 	checkJournalConformance(t, h)
 }
 

@@ -55,7 +55,8 @@ func (s *store) newPool(ctx context.Context, config *pgxpool.Config, size int) *
 	config = config.Copy()
 	config.MaxConns = int32(size)
 	s.limitAttempts(config)
-	config.MaxConnIdleTime, config.HealthCheckPeriod = maxUnused, closeUnusedEvery
+	config.MaxConnIdleTime = maxUnused
+	config.HealthCheckPeriod = closeUnusedEvery
 	p, _ := pgxpool.NewWithConfig(ctx, config) // it fails only for a size below 1
 	return wrapPool(p)
 }
@@ -76,7 +77,8 @@ func (s *store) limitAttempts(config *pgxpool.Config) {
 			return err
 		}
 
-		start, limit := time.Now(), s.connectTimeout.Get(sqlbranch.ConnectTimeout)
+		start := time.Now()
+		limit := s.connectTimeout.Get(sqlbranch.ConnectTimeout)
 		if !limitedByDSN {
 			c.ConnectTimeout = limit
 		}

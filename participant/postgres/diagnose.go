@@ -202,13 +202,18 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 		ready += "; they must name their participant, one of " + strings.Join(participants, ", ")
 	}
 	executesSQL := sqlbranch.SameFunc(s.options.Work, Statements)
-	level, problem := pb.Finding_ADVICE, "some roles that may write cannot take part in interactive transactions"
+	level := pb.Finding_ADVICE
+	problem := "some roles that may write cannot take part in interactive transactions"
 	hint := "for those that should: " + strings.Join(excluded, "; ")
 	switch {
 	case len(stuck) > 0:
-		level, problem, hint = pb.Finding_BROKEN, "the agent may not settle prepared application branches", strings.Join(stuck, "; ")
+		level = pb.Finding_BROKEN
+		problem = "the agent may not settle prepared application branches"
+		hint = strings.Join(stuck, "; ")
 	case executesSQL: // the grants would widen what submitted SQL can do, so they are no advice
-		level, problem, hint = pb.Finding_FINE, problem+"; "+hint+" (submitted SQL can then act as them)", ""
+		level = pb.Finding_FINE
+		problem = problem + "; " + hint + " (submitted SQL can then act as them)"
+		hint = ""
 	}
 	f.Check(len(stuck)+len(excluded) == 0, level, "application roles",
 		"the agent can settle the branches and end the expired sessions of every role that may write", problem, hint)

@@ -67,7 +67,8 @@ func TestStandbyOfALogicalServerIsFound(t *testing.T) {
 	stream := func(mode, name, command string) *pgconn.PgConn {
 		config, err := pgconn.ParseConfig(p.AdminDSN("postgres"))
 		must(t, err)
-		config.RuntimeParams["replication"], config.RuntimeParams["application_name"] = mode, name
+		config.RuntimeParams["replication"] = mode
+		config.RuntimeParams["application_name"] = name
 		conn, err := pgconn.ConnectConfig(within(t), config)
 		must(t, err)
 		t.Cleanup(func() { _ = conn.Close(t.Context()) })

@@ -25,7 +25,8 @@ func hang(reached chan<- struct{}, on <-chan struct{}) Work {
 
 // Two endpoints never execute the same id concurrently.
 func TestEndpointsDoNotExecuteSameID(t *testing.T) {
-	reached, on := make(chan struct{}), make(chan struct{})
+	reached := make(chan struct{})
+	on := make(chan struct{})
 	b, one := openStore(t, Options{Work: hang(reached, on)})
 	two := b.second()
 	w := work("t", 1, addOne("k"))
@@ -120,7 +121,8 @@ func TestLatePrepareLeavesNoOrphan(t *testing.T) {
 
 // A Rollback terminates the session of a process that hangs in the middle of a branch.
 func TestRollbackTerminatesHungBranch(t *testing.T) {
-	reached, resume := make(chan struct{}), make(chan struct{})
+	reached := make(chan struct{})
+	resume := make(chan struct{})
 	b, s := openStore(t, Options{Work: stepwise})
 	stuck := mustOpen(t, Options{Name: "suite", DSN: b.dsn, Work: hang(reached, resume)})
 	w := work("t", 1, addOne("k"))

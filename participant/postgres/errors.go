@@ -142,7 +142,8 @@ func (s *store) voteOn(ctx context.Context, err error) (resource.Vote, error) {
 		return resource.Aborted(abort.Code, abort.Message), nil
 	}
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok {
-		c, text := classOf(e), describe(e)
+		c := classOf(e)
+		text := describe(e)
 		if c.server {
 			return resource.Vote{}, participant.Transient(err)
 		}

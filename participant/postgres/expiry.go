@@ -40,7 +40,8 @@ func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
 		if err != nil {
 			return err
 		}
-		now, deadlines := time.Now(), map[runningBranch]time.Time{}
+		now := time.Now()
+		deadlines := map[runningBranch]time.Time{}
 		for _, b := range running {
 			deadline, seen := s.deadlines[b]
 			if !seen {
@@ -57,7 +58,8 @@ func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
 				}
 			}
 		}
-		s.deadlines, s.searched = deadlines, now
+		s.deadlines = deadlines
+		s.searched = now
 		return failed
 	})
 	return ended, err

@@ -48,7 +48,10 @@ func (h host) restrict(c *pgconn.Config) bool {
 	// An address may be listed twice, with and without TLS.
 	tries := slices.DeleteFunc(triesOf(c), func(t *pgconn.FallbackConfig) bool { return host{t.Host, t.Port} != h })
 	if len(tries) > 0 {
-		c.Host, c.Port, c.TLSConfig, c.Fallbacks = tries[0].Host, tries[0].Port, tries[0].TLSConfig, tries[1:]
+		c.Host = tries[0].Host
+		c.Port = tries[0].Port
+		c.TLSConfig = tries[0].TLSConfig
+		c.Fallbacks = tries[1:]
 	}
 	return len(tries) > 0
 }
@@ -147,7 +150,8 @@ func (s *store) ListInstances(ctx context.Context, req *pb.ListInstancesRequest)
 		}
 	}
 
-	found, took := make([]*pb.Instance, len(hosts)), make([]uint32, len(hosts))
+	found := make([]*pb.Instance, len(hosts))
+	took := make([]uint32, len(hosts))
 	var looks sync.WaitGroup
 	for i, h := range hosts {
 		looks.Go(func() {
@@ -166,7 +170,8 @@ func (s *store) ListInstances(ctx context.Context, req *pb.ListInstancesRequest)
 	byInstance := map[string]host{}
 	for i, instance := range found {
 		if _, listed := byInstance[instance.GetName()]; instance != nil && !listed {
-			resp.Instances, byInstance[instance.GetName()] = append(resp.Instances, instance), hosts[i]
+			resp.Instances = append(resp.Instances, instance)
+			byInstance[instance.GetName()] = hosts[i]
 		}
 	}
 	s.hosts.Store(&byInstance)

@@ -72,7 +72,8 @@ func TestAttemptToTheFormerInstanceDoesNotFailCallsToTheNewOne(t *testing.T) {
 func TestStandbyPromotion(t *testing.T) {
 	primary := exclusiveServer(t, fast)
 	b, first := openStoreOn(t, primary, Options{})
-	ctx, former := within(t), branchtest.Instance(t, first).GetName()
+	ctx := within(t)
+	former := branchtest.Instance(t, first).GetName()
 	standby := newStandby(t, primary)
 	moved := standby.DSN(b.name, b.name)
 	s := mustOpen(t, Options{DSN: strings.Replace(b.dsn, primary.Address(), primary.Address()+","+standby.Address(), 1)})
@@ -82,7 +83,8 @@ func TestStandbyPromotion(t *testing.T) {
 	mustPrepare(t, s, committed)
 	mustPrepare(t, s, doomed)
 	onFormer := app{t, b.direct()}
-	decided, orphan := onFormer.begin("decided").prepare(), onFormer.begin("orphan").prepare()
+	decided := onFormer.begin("decided").prepare()
+	orphan := onFormer.begin("orphan").prepare()
 	awaitReplay(t, primary)
 	branchtest.MustBeTransient(t, tryOpen(t, Options{Name: "suite", DSN: moved}), "standby")
 	mustReach(ctx, t, s, "", former)
@@ -148,7 +150,8 @@ func TestSilentHostOfTheDSN(t *testing.T) {
 func TestPrimaryWithoutItsStandbyFailsTheTestWrite(t *testing.T) {
 	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_commit": "local"})
 	_, s := openStoreOn(t, p, Options{})
-	instance, admin := branchtest.Instance(t, s).GetName(), connect(t, p.AdminDSN("postgres"))
+	instance := branchtest.Instance(t, s).GetName()
+	admin := connect(t, p.AdminDSN("postgres"))
 	mustReach(within(t), t, s, instance, instance)
 
 	standby := newStandby(t, p)
@@ -180,7 +183,8 @@ func awaitSyncRep(t *testing.T, admin *pgx.Conn, n int) {
 func TestWritesWaitForAStandbyThatIsDown(t *testing.T) {
 	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_commit": "local"})
 	b, s := openStoreOn(t, p, Options{})
-	instance, admin := branchtest.Instance(t, s), connect(t, p.AdminDSN("postgres"))
+	instance := branchtest.Instance(t, s)
+	admin := connect(t, p.AdminDSN("postgres"))
 	a := app{t, b.direct()}
 	branch := a.begin("application").mark(false)
 	requireStandbys(t, p, "*")
@@ -240,7 +244,8 @@ func TestNoAnswerBeforeTheStandby(t *testing.T) {
 	// cancelWaits cancels the wait of call's statement and then that of awaitStandby. call must not answer.
 	cancelWaits := func(statement string, call func(context.Context) (answered bool)) {
 		t.Helper()
-		ctx, answer := within(t), make(chan bool, 1)
+		ctx := within(t)
+		answer := make(chan bool, 1)
 		go func() { answer <- call(ctx) }()
 		for _, waiting := range []string{statement, "KEY SHARE"} {
 			eventually.NoError(t, func() error {

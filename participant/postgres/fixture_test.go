@@ -141,7 +141,9 @@ func (b *fixture) open(ctx context.Context, o Options) (*store, error) {
 
 // openIn opens a Store in a process.
 func (b *fixture) openIn(ctx context.Context, proc *process, o Options) (*store, error) {
-	o.Name, o.DSN, o.dial = "suite", b.dsn, proc.dial
+	o.Name = "suite"
+	o.DSN = b.dsn
+	o.dial = proc.dial
 	o.writeHook = func(write func() error) error {
 		if b.countdown.Add(-1) != 0 {
 			return write()

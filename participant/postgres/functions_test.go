@@ -78,7 +78,8 @@ func TestWaitForTheMarkerTableIsNoConflict(t *testing.T) {
 	admin := connect(t, server.AdminDSN(b.name))
 	do(t, admin, "BEGIN", "LOCK concordat.marker")
 	a.begin("k").do("SET LOCAL lock_timeout = 1")
-	named, marked := a.text(sqlName), make(chan error)
+	named := a.text(sqlName)
+	marked := make(chan error)
 	go func() {
 		_, err := a.conn.Exec(within(t), sqlMark(named))
 		marked <- err

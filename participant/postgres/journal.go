@@ -21,7 +21,8 @@ WHERE starts_with(gid, $1) AND dbid = ` + sqlThisDatabase
 
 // list returns this participant's prepared branches, and updates s.prepared.
 func (s *store) list(ctx context.Context, conn *pgx.Conn) (sqlbranch.Listing, error) {
-	list, owner := sqlbranch.Listing{}, s.owner()
+	list := sqlbranch.Listing{}
+	owner := s.owner()
 	err := s.prepared.Refresh(func(add func(sqlbranch.Prepared)) error {
 		var gid string
 		var seconds float64
@@ -106,7 +107,8 @@ const sqlRaiseFloor = `UPDATE concordat.participant SET floor = $2 WHERE name = 
 
 // forgetFree raises the floor, drops references from unlocked entries, and removes their ids from byID.
 func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, byID map[string][]resource.Ref) error {
-	name, ids := s.options.Name, slices.Sorted(maps.Keys(byID))
+	name := s.options.Name
+	ids := slices.Sorted(maps.Keys(byID))
 	if len(ids) == 0 {
 		_, err := tx.Exec(ctx, sqlRaiseFloor, name, sqlbranch.EncodeAttempt(floor))
 		return wrap("raise the floor", err)

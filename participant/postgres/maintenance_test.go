@@ -21,8 +21,11 @@ import (
 // startMaintenance returns when an administrator's statement waits for a lock. result waits for its end.
 func (b *fixture) startMaintenance(statement string) (result func() error) {
 	b.t.Helper()
-	admin, ctx, ended := connect(b.t, server.AdminDSN(b.name)), within(b.t), make(chan error, 1)
-	observer, pid := b.direct(), admin.PgConn().PID()
+	admin := connect(b.t, server.AdminDSN(b.name))
+	ctx := within(b.t)
+	ended := make(chan error, 1)
+	observer := b.direct()
+	pid := admin.PgConn().PID()
 	isWaiting := func() bool { return number(b.t, observer, "SELECT cardinality(pg_blocking_pids($1))", pid) > 0 }
 	isWaiting() // planning it later could wait for the statement's lock
 
@@ -60,7 +63,9 @@ func TestMaintenanceDoesNotBlockSettling(t *testing.T) {
 			a, _ := b.newApp(true)
 			early := a.begin("early").prepare()
 			a.do("COMMIT PREPARED '" + early.Name + "'")
-			committed, aborted, orphan := a.begin("committed").prepare(), a.begin("aborted").prepare(), a.begin("orphan").prepare()
+			committed := a.begin("committed").prepare()
+			aborted := a.begin("aborted").prepare()
+			orphan := a.begin("orphan").prepare()
 			submitted, undone := next(addOne("submitted")), next(addOne("undone"))
 			mustPrepare(t, former, submitted)
 			mustPrepare(t, former, undone)
@@ -78,7 +83,8 @@ func TestMaintenanceDoesNotBlockSettling(t *testing.T) {
 			mustHold(t, s, submitted, undone)
 			mustDecide(t, s, abortOf(orphan, true), done)
 
-			newTerm, instance := resource.Binding{ClusterID: "c1", Generation: 1, Term: 2}, branchtest.Instance(t, s)
+			newTerm := resource.Binding{ClusterID: "c1", Generation: 1, Term: 2}
+			instance := branchtest.Instance(t, s)
 			s.Use(instance.GetName())
 			must(t, s.Bind(within(t), newTerm))
 			must(t, s.Admit(within(t), sqldb.Admission{Binding: newTerm, Instance: instance.GetName(), Epoch: instance.GetEpoch(), Watermark: 7}))
@@ -106,7 +112,8 @@ func TestMaintenanceDoesNotBlockSettling(t *testing.T) {
 func TestReindexDoesNotDeadlockWithTheAgent(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
-	admin, ctx := connect(t, server.AdminDSN(b.name)), within(t)
+	admin := connect(t, server.AdminDSN(b.name))
+	ctx := within(t)
 	finished := work("finished", 1, addOne("k"))
 	mustRun(t, s, finished)
 

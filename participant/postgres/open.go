@@ -42,7 +42,8 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	options.Logger = cmp.Or(options.Logger, slog.Default())
 	refusesPayloads := options.Work == nil
 	if refusesPayloads {
-		options.Work, options.MaxBranches = sqlbranch.RefusePayload, min(options.MaxBranches, sqlbranch.MaxRefusing)
+		options.Work = sqlbranch.RefusePayload
+		options.MaxBranches = min(options.MaxBranches, sqlbranch.MaxRefusing)
 	}
 	sizes := sizePools(options.MaxBranches, options.MaxConnections)
 	options.MaxBranches = sizes.work
@@ -81,15 +82,18 @@ func (s *store) open(ctx context.Context) error {
 	c.ValidateConnect = notingLogin(c.ValidateConnect)
 	// Branches get the DSN's way of executing queries. The journal's queries need typed parameters.
 	journal := config.Copy()
-	journal.ConnConfig.DefaultQueryExecMode, journal.ConnConfig.StatementCacheCapacity = pgx.QueryExecModeCacheStatement, maxStatements
+	journal.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeCacheStatement
+	journal.ConnConfig.StatementCacheCapacity = maxStatements
 	if err := s.check(ctx, journal.ConnConfig); err != nil {
 		return err
 	}
 	s.limiter = sqlbranch.NewLimiter(s.options.MaxBranches, maxCommits, sqlbranch.PreparedLimit{
 		Max: s.maxPrepared(), Setting: fmt.Sprint("max_prepared_transactions is ", s.capacity), Count: s.countPrepared, Recount: s.recount,
 	})
-	config.AfterConnect, journal.AfterConnect = s.initBranchSession, s.initJournalSession
-	s.work, s.settlers = s.newPool(ctx, config, s.sizes.work), s.newPool(ctx, journal, s.sizes.settlers)
+	config.AfterConnect = s.initBranchSession
+	journal.AfterConnect = s.initJournalSession
+	s.work = s.newPool(ctx, config, s.sizes.work)
+	s.settlers = s.newPool(ctx, journal, s.sizes.settlers)
 	journal.ShouldPing = func(_ context.Context, p pgxpool.ShouldPingParams) bool { return p.IdleDuration > testControlAfter }
 	s.control = s.newPool(ctx, journal, s.sizes.control)
 	_, err = s.Identity(ctx)

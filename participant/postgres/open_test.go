@@ -66,7 +66,8 @@ func TestIncarnations(t *testing.T) {
 	addParticipants(t, name, "a", "b")
 	open := func(o Options) resource.Identity {
 		t.Helper()
-		o.Name, o.DSN = cmp.Or(o.Name, "a"), dsn
+		o.Name = cmp.Or(o.Name, "a")
+		o.DSN = dsn
 		s := mustOpen(t, o)
 		id, err := s.Identity(within(t))
 		must(t, err)

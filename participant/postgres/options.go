@@ -63,8 +63,12 @@ func (s *store) refresh(ctx context.Context, c *pgx.ConnConfig) error {
 	}
 
 	// pgx keeps the client certificate in a private field. Replace the whole configuration, except what the store has set.
-	now.Database, now.RuntimeParams, now.ConnectTimeout = c.Database, c.RuntimeParams, c.ConnectTimeout
-	now.DialFunc, now.ValidateConnect, now.OnNotice = c.DialFunc, c.ValidateConnect, c.OnNotice
+	now.Database = c.Database
+	now.RuntimeParams = c.RuntimeParams
+	now.ConnectTimeout = c.ConnectTimeout
+	now.DialFunc = c.DialFunc
+	now.ValidateConnect = c.ValidateConnect
+	now.OnNotice = c.OnNotice
 	c.Config = now.Config
 
 	if s.options.Password == nil {

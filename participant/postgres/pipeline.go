@@ -147,7 +147,9 @@ func (x *execution) runPipelined(ctx context.Context) (resource.Vote, error) {
 
 // queueOpening adds BEGIN and the statements that write the entry row. They fail unless the id is new.
 func (x *execution) queueOpening(ctx context.Context, p *pipeline) {
-	limits, name, id := x.s.timeouts(ctx), []byte(x.s.options.Name), []byte(x.w.ID)
+	limits := x.s.timeouts(ctx)
+	name := []byte(x.s.options.Name)
+	id := []byte(x.w.ID)
 	entry := sqlbranch.AfterCommit(resource.JournalEntry{}, x.w.Ref)
 	p.queueOwn(ctx, handler{}, "BEGIN")
 	p.queueOwn(ctx, claimHandler, sqlClaim, name, id, hexBytes(entry), []byte(limits.entry), []byte(limits.statement),

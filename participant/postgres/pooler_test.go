@@ -86,10 +86,12 @@ func TestPgbouncerInTransactionMode(t *testing.T) {
 func TestFunctionsThroughPgbouncer(t *testing.T) {
 	b, s := openStore(t, Options{})
 	dsn := pgbouncerFor(t, b.name, "transaction", "max_db_connections = 1")
-	x, y := app{t, connect(t, dsn)}, app{t, connect(t, dsn)}
+	x := app{t, connect(t, dsn)}
+	y := app{t, connect(t, dsn)}
 	const session = `SELECT concat_ws(' ', pg_backend_pid(), current_setting('lock_timeout'), current_setting('idle_in_transaction_session_timeout'),
 		(SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))`
-	before, run := y.text(session), newRun()
+	before := y.text(session)
+	run := newRun()
 	x.do("BEGIN", sqlBegin(run, false), sqlAdd("k"))
 	branch := x.prepare()
 	y.want(session, before)

@@ -128,7 +128,8 @@ func (x *execution) runStepwise(ctx context.Context) (resource.Vote, error) {
 
 // lockEntry locks the entry and writes its post-commit version. It returns a vote only if the branch must abort.
 func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vote, err error) {
-	name, limits := x.s.options.Name, x.s.timeouts(ctx)
+	name := x.s.options.Name
+	limits := x.s.timeouts(ctx)
 	var cluster string
 	var entry, floor []byte
 	var drainAllows, closed, overlay, readCommitted bool

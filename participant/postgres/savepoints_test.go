@@ -292,7 +292,8 @@ func TestLockThatIsStillHeldIsReleasedBeforeThePrepare(t *testing.T) {
 	a.do("SELECT pg_advisory_lock(9)") // the caller's own, from before the branch
 
 	for _, lock := range []string{"lock(1)", "lock_shared(1)", "lock(1, 2)", "lock_shared(1, 2)"} {
-		take, release := "SELECT pg_advisory_"+lock, "SELECT pg_advisory_un"+lock
+		take := "SELECT pg_advisory_" + lock
+		release := "SELECT pg_advisory_un" + lock
 		transfer := func(releases ...string) string {
 			exempt := a.begin("k").text("SELECT concordat.exempt_locks()")
 			a.do(take, take)

@@ -109,7 +109,8 @@ type timeouts struct{ entry, lock, statement, idle string }
 
 // timeouts returns the limits for the budget of ctx, or the configured ones where those are shorter.
 func (s *store) timeouts(ctx context.Context) timeouts {
-	c, left := s.configured.Load(), sqlbranch.Budget(ctx)
+	c := s.configured.Load()
+	left := sqlbranch.Budget(ctx)
 	shorter := func(configured, own time.Duration) string { return milliseconds(min(cmp.Or(configured, own), own)) }
 	return timeouts{
 		entry: milliseconds(min(entryWait, left)), lock: shorter(c.lock, sqlbranch.LockWait(left)),

@@ -163,7 +163,8 @@ func (s *store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref re
 		}
 		if tombstone := view.Entry.OnRollback(ref); manual && tombstone.Step == resource.Tombstone {
 			v = tombstone // so that other endpoints report it too
-			v.Settled, v.Message = sqlbranch.ManualRollback.Settled, sqlbranch.ManualRollback.Message
+			v.Settled = sqlbranch.ManualRollback.Settled
+			v.Message = sqlbranch.ManualRollback.Message
 		}
 		return v.Entry, err
 	})

@@ -22,7 +22,8 @@ func (branchTx) Rollback(context.Context) error { return errTxControl }
 
 // callWork calls the Work. It returns an error also for failures that the Work has ignored or not yet seen.
 func (x *execution) callWork(ctx context.Context, tx pgx.Tx) ([]byte, error) {
-	failed, conn := &tx.Conn().Config().Tracer.(*tracer).failures, tx.Conn().PgConn()
+	failed := &tx.Conn().Config().Tracer.(*tracer).failures
+	conn := tx.Conn().PgConn()
 	*failed = failures{}
 	result, err := x.s.options.Work(ctx, branchTx{tx}, x.w)
 	_, refused := errors.AsType[*resource.Refusal](err)

@@ -164,7 +164,8 @@ func TestReadOnlyDatabase(t *testing.T) {
 func TestFailedStatementAborts(t *testing.T) {
 	const late = "SELECT 1 / (2 - n) FROM generate_series(1, 2) n" // fails after its first row
 	const conflict = "DO 'BEGIN RAISE serialization_failure; END'"
-	ctx, unencodable := within(t), struct{}{}
+	ctx := within(t)
+	unencodable := struct{}{}
 	canceled, cancel := context.WithCancel(ctx)
 	cancel()
 	batch := func(sql string, args ...any) *pgx.Batch {

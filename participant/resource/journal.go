@@ -88,7 +88,8 @@ func (e JournalEntry) OnPrepare(w Ref, floor Attempt) PrepareVerdict {
 	case e.Held != nil && e.Held.Attempt.Generation < w.Attempt.Generation:
 		v := refuse(pb.Reason_MAY_HAVE_COMMITTED, "attempt "+e.Held.Attempt.String()+" was prepared before the cluster lost its history: an operator must settle it")
 		if e.Max.Less(w.Attempt) {
-			v.Entry, v.MustSave = e.withRefused(w), true
+			v.Entry = e.withRefused(w)
+			v.MustSave = true
 		}
 		return v
 	case e.isFinished(w.Attempt), !e.Max.Less(w.Attempt):
@@ -99,7 +100,8 @@ func (e JournalEntry) OnPrepare(w Ref, floor Attempt) PrepareVerdict {
 		return refuse(pb.Reason_SUPERSEDED, "the newer attempt "+e.Held.Attempt.String()+" is held")
 	case e.Held.Digest != w.Digest:
 		v := refuse(pb.Reason_MISMATCH, "attempt "+e.Held.Attempt.String()+" is held with other content")
-		v.Entry, v.MustSave = e.withRefused(w), true
+		v.Entry = e.withRefused(w)
+		v.MustSave = true
 		return v
 	}
 	e.Held = new(*e.Held)

@@ -85,7 +85,8 @@ func TestEntryFollowsModel(t *testing.T) {
 				if commit {
 					want = m.Commit
 				}
-				v, settled := j.settle(r, commit), want(r)
+				v := j.settle(r, commit)
+				settled := want(r)
 				if v.Settled != settled {
 					t.Fatalf("%s %v: %v, want %v", kind, r, v.Settled, settled)
 				}

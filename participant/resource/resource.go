@@ -80,7 +80,8 @@ func (b Binding) Raise(next Binding) (Binding, error) {
 		return b, rpc.Errorf(rpc.ReasonWrongCluster, "the data belong to cluster %s, not to %s", b.ClusterID, next.ClusterID)
 	}
 	if next.Generation < b.Generation || next.Generation == b.Generation && next.Term < b.Term {
-		next.Generation, next.Term = b.Generation, b.Term
+		next.Generation = b.Generation
+		next.Term = b.Term
 	}
 	next.Floor = Newer(next.Floor, b.Floor)
 	return next, nil

@@ -46,7 +46,8 @@ func TestMistakesInADSNShowNoPassword(t *testing.T) {
 
 		for _, mistake := range mistakes {
 			var log strings.Builder
-			dsn, logger := fill.Replace(mistake), slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+			dsn := fill.Replace(mistake)
+			logger := slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 			_, setupErr := either(d, pgschema.Connect, myschema.Connect)(d.Context(), dsn, d.source)
 			var agentErr error
 			if d.isPostgres {
@@ -67,7 +68,8 @@ func TestMistakesInADSNShowNoPassword(t *testing.T) {
 func TestSetupSendsAHashOfThePassword(t *testing.T) {
 	onBoth(t, func(d *database) {
 		for i, password := range []string{"canary", `canary'\"$%-` + strings.Repeat("x", 20), strings.Repeat("canary", 12)} {
-			d.options.AgentUser, d.options.AgentPassword = fmt.Sprint(d.name, "_agent", i), password
+			d.options.AgentUser = fmt.Sprint(d.name, "_agent", i)
+			d.options.AgentPassword = password
 			if script := d.plan().Script; strings.Contains(script, "canary") {
 				d.Errorf("the setup sends the password %s", password)
 			}
@@ -105,7 +107,8 @@ func startWithPrivateCA(t *testing.T) (caFile string) {
 	must(t, os.WriteFile(caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: donor.Certificate().Raw}), 0o644))
 	must(t, os.WriteFile(keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}), 0o644))
 
-	shared, start := myServer, dbserver.StartMariaDB
+	shared := myServer
+	start := dbserver.StartMariaDB
 	if shared.IsMySQL() {
 		start = dbserver.StartMySQL
 	}
@@ -120,7 +123,8 @@ func startWithPrivateCA(t *testing.T) (caFile string) {
 }
 
 func TestServerWithAPrivateCA(t *testing.T) {
-	caFile, otherCA := startWithPrivateCA(t), auth.Directory(t.TempDir())
+	caFile := startWithPrivateCA(t)
+	otherCA := auth.Directory(t.TempDir())
 	must(t, otherCA.Create())
 	d := newMySQL(t)
 	must(d, d.setup())

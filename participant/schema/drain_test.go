@@ -59,7 +59,8 @@ func (d *database) drain(ctx context.Context, drain schema.Drain) error {
 // startDrain returns once a drain waits, with the branches that it has named.
 func (d *database) startDrain(ctx context.Context, drain schema.Drain) (named []string, result <-chan error) {
 	d.Helper()
-	waits, ended := make(chan []string, 1), make(chan error, 1)
+	waits := make(chan []string, 1)
+	ended := make(chan error, 1)
 	drain.OnWait = func(branches []string) { waits <- branches }
 	go func() { ended <- d.drain(ctx, drain) }()
 
@@ -116,7 +117,8 @@ func TestDrainWaitsForEachKindOfEarlierBranch(t *testing.T) {
 	// Each kind begins a branch that inserts a row. It returns how the drain names it, and a function that commits it.
 	kinds := map[string]func(d *database) (name string, commit func()){
 		"running": func(d *database) (string, func()) {
-			a, prepare := d.serveWork(func() {}), d.begin()
+			a := d.serveWork(func() {})
+			prepare := d.begin()
 			return "running in session", func() {
 				branch, err := prepare()
 				must(d, err)
@@ -124,18 +126,22 @@ func TestDrainWaitsForEachKindOfEarlierBranch(t *testing.T) {
 			}
 		},
 		"prepared": func(d *database) (string, func()) {
-			a, branch := d.serveWork(func() {}), d.prepare()
+			a := d.serveWork(func() {})
+			branch := d.prepare()
 			return "prepared for transaction t", func() { d.commit(a, branch) }
 		},
 		"submitted and running": func(d *database) (string, func()) {
-			running, proceed, committed := make(chan bool), make(chan bool), make(chan bool)
+			running := make(chan bool)
+			proceed := make(chan bool)
+			committed := make(chan bool)
 			a := d.serveWork(func() { close(running); <-proceed })
 			go func() { defer close(committed); branchtest.MustRun(d, a, branchtest.NextRaw("")) }()
 			<-running
 			return "running in session", func() { close(proceed); <-committed }
 		},
 		"submitted and prepared": func(d *database) (string, func()) {
-			a, work := d.serveWork(func() {}), branchtest.NextRaw("")
+			a := d.serveWork(func() {})
+			work := branchtest.NextRaw("")
 			branchtest.MustPrepare(d, a, work)
 			return "prepared for transaction " + work.ID, func() { branchtest.MustSettleSoon(d, a.Commit, work, pb.Settled_SETTLED_DONE) }
 		},
@@ -202,7 +208,8 @@ func TestNoBranchCommitsInADrain(t *testing.T) {
 		defer stop.Store(true)
 
 		for i := range 4 {
-			session, inOnePhase := d.connect(d.name), i%2 == 0
+			session := d.connect(d.name)
+			inOnePhase := i%2 == 0
 			clients.Go(func() {
 				for !stop.Load() {
 					if err := d.commitOn(session, inOnePhase); err == nil {
@@ -349,7 +356,8 @@ func TestDrainKeepsAReplacedServerClosed(t *testing.T) {
 // A branch takes its snapshot before it looks for a drain, and a whole drain may pass in between.
 func TestOldSnapshotDoesNotHideThatTheServerIsClosed(t *testing.T) {
 	d := newPostgres(t)
-	a, earlier := d.setUpAndServe(), d.prepare() // a library builds a receipt from an earlier one
+	a := d.setUpAndServe()
+	earlier := d.prepare() // a library builds a receipt from an earlier one
 	d.commit(a, earlier)
 
 	for _, end := range []string{"CALL $.allow_one_phase_commit()", "CALL $.mark_branch('p=" + earlier.Name + "', 0)"} {
@@ -379,7 +387,8 @@ func TestClosingRunsNoDDL(t *testing.T) {
 
 func TestDrainIgnoresTheServersLimitOnRows(t *testing.T) {
 	d := newMySQL(t)
-	a, branch := d.setUpAndServe(), d.prepare()
+	a := d.setUpAndServe()
+	branch := d.prepare()
 	d.do(d.root, "INSERT INTO $.marker VALUES ('a', 'p', 0, '2100-01-01', NOW()), ('b', 'p', 0, '2100-01-01', NOW())")
 
 	admin, err := myschema.Connect(d.Context(), d.dsn(d.adminUser)+"?sql_select_limit=2", d.source)

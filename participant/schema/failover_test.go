@@ -221,7 +221,9 @@ func TestInstanceHasOneName(t *testing.T) {
 func TestRestartedServerWaitsForItsAdmission(t *testing.T) {
 	withAgent(t, func(d *database, a agent) {
 		former := branchtest.Instance(d, a)
-		decided, orphan, submitted := d.prepare(), d.prepare(), d.submit(a)
+		decided := d.prepare()
+		orphan := d.prepare()
+		submitted := d.submit(a)
 		d.restart("true")
 
 		found := branchtest.Instance(d, a)
@@ -347,11 +349,14 @@ func TestServerThatCommitsNothingFailsTheTestWrite(t *testing.T) {
 // The server plays a former primary that stays up, and to which the agent has open connections of every kind.
 func TestUseKeepsCallsOffOtherInstances(t *testing.T) {
 	withAgent(t, func(d *database, a agent) {
-		ctx, found := d.Context(), branchtest.Instance(d, a)
-		marked, finished := d.prepare(), d.submit(a)
+		ctx := d.Context()
+		found := branchtest.Instance(d, a)
+		marked := d.prepare()
+		finished := d.submit(a)
 		d.wantSettlement(a, commitOf(marked), resource.Done)
 		branchtest.MustSettle(d, a.Commit, finished, done)
-		application, submitted := d.prepare(), d.submit(a)
+		application := d.prepare()
+		submitted := d.submit(a)
 		_, err := a.Poll(ctx)
 		must(d, err)
 
@@ -393,11 +398,14 @@ func TestUseKeepsCallsOffOtherInstances(t *testing.T) {
 
 func TestEvidenceStaysBelowTheWatermark(t *testing.T) {
 	withAgent(t, func(d *database, a agent) {
-		ctx, found := d.Context(), branchtest.Instance(d, a)
+		ctx := d.Context()
+		found := branchtest.Instance(d, a)
 		raise := func(watermark uint64) {
 			must(d, a.Admit(ctx, sqldb.Admission{Binding: branchtest.Binding, Instance: found.GetName(), Epoch: found.GetEpoch(), Watermark: watermark}))
 		}
-		marked, finished, reused := d.prepare(), d.submit(a), d.submit(a)
+		marked := d.prepare()
+		finished := d.submit(a)
+		reused := d.submit(a)
 		d.wantSettlement(a, commitOf(marked), resource.Done)
 		branchtest.MustSettle(d, a.Commit, finished, done)
 		branchtest.MustSettle(d, a.Commit, reused, done)
@@ -441,7 +449,8 @@ func TestEvidenceStaysUntilTheAdmission(t *testing.T) {
 		if d.isPostgres { // it applies no more of its predecessor's log once it is writable
 			return
 		}
-		marked, finished := d.prepare(), d.submit(a)
+		marked := d.prepare()
+		finished := d.submit(a)
 		d.wantSettlement(a, commitOf(marked), resource.Done)
 		branchtest.MustSettleSoon(d, a.Commit, finished, done)
 		deletions := []func(agent) error{
@@ -468,7 +477,11 @@ func TestEvidenceStaysUntilTheAdmission(t *testing.T) {
 
 func TestFindApplications(t *testing.T) {
 	withAgent(t, func(d *database, a agent) {
-		prepared, committed, aborted, otherPrepared, otherCommitted := d.prepare(), d.prepare(), d.prepare(), d.prepare(), d.prepare()
+		prepared := d.prepare()
+		committed := d.prepare()
+		aborted := d.prepare()
+		otherPrepared := d.prepare()
+		otherCommitted := d.prepare()
 		d.wantSettlement(a, commitOf(committed), resource.Done)
 		d.wantSettlement(a, commitOf(otherCommitted), resource.Done)
 		d.wantSettlement(a, abortOf(aborted), resource.Done)
@@ -492,7 +505,8 @@ func TestUncheckedBranchesAreNotPresumedAborted(t *testing.T) {
 		must(d, a.Admit(d.Context(), admission))
 		young := d.prepare()
 
-		admission.Epoch, admission.UncheckedBelow = 3, 0 // from a cluster that was restored from an older backup
+		admission.Epoch = 3
+		admission.UncheckedBelow = 0 // from a cluster that was restored from an older backup
 		must(d, a.Admit(d.Context(), admission))
 
 		for _, process := range []agent{a, d.openWithWork("")} {
@@ -519,7 +533,8 @@ func TestCheckOfARestoredSnapshot(t *testing.T) {
 	withAgent(t, func(d *database, a agent) {
 		var all []*pb.CommittedBranch
 		prepareBoth := func() (commit func()) {
-			b, w := d.prepare(), d.submit(a)
+			b := d.prepare()
+			w := d.submit(a)
 			ref := resource.Ref{ID: b.ID, Attempt: w.Attempt, Digest: fsm.DigestOf([]byte(b.Name))}
 			all = append(all, &pb.CommittedBranch{Branch: ref.Proto("p"), Run: b.Run}, &pb.CommittedBranch{Branch: w.Proto("p")})
 			return func() {
@@ -528,7 +543,8 @@ func TestCheckOfARestoredSnapshot(t *testing.T) {
 			}
 		}
 		prepareBoth()()
-		commit, orphan := prepareBoth(), d.prepare()
+		commit := prepareBoth()
+		orphan := d.prepare()
 
 		d.restart(takeSnapshot)
 		branchtest.Admit(d, a, branchtest.Binding)
@@ -537,7 +553,9 @@ func TestCheckOfARestoredSnapshot(t *testing.T) {
 		d.wantItems(6)
 
 		cfg := server.DefaultConfig()
-		cfg.Name, cfg.ResourceManager, cfg.Cluster = "p", a, noNodes{}
+		cfg.Name = "p"
+		cfg.ResourceManager = a
+		cfg.Cluster = noNodes{}
 		s, err := server.Open(d.Context(), cfg)
 		must(d, err)
 		defer s.Close()

@@ -26,7 +26,8 @@ import (
 
 // After a failover of Aurora, the writer's address may lead to a reader, which has innodb_read_only but not read_only.
 func TestAuroraReaderIsNotAPrimary(t *testing.T) {
-	d, writer := newMySQL(t), myServer
+	d := newMySQL(t)
+	writer := myServer
 	must(d, d.setup())
 
 	var address atomic.Value
@@ -76,7 +77,8 @@ func newManagedPostgres(t *testing.T) *database {
 
 	d := newPostgres(t)
 	d.do(d.root, "CREATE ROLE customer LOGIN CREATEROLE CREATEDB PASSWORD '"+own.Password()+"'", "GRANT $DB TO customer WITH ADMIN OPTION")
-	d.adminUser, d.options.AgentUser = "customer", schema.DefaultAgentUser
+	d.adminUser = "customer"
+	d.options.AgentUser = schema.DefaultAgentUser
 	return d
 }
 
@@ -122,7 +124,8 @@ func (d *database) rotateUser() {
 
 func TestRotatingUserInPostgres(t *testing.T) {
 	d := newManagedPostgres(t)
-	a, clone := d.setUpAndServe(), d.name+"_clone"
+	a := d.setUpAndServe()
+	clone := d.name + "_clone"
 	d.do(d.root, "CREATE ROLE unprepared LOGIN PASSWORD '"+pgServer.Password()+"' IN ROLE $DB")
 	_, err := d.beginAs("unprepared")()
 	d.mentions(err, "YC002", "SET role", "docs/operate/databases.md#rotating-users")
@@ -144,7 +147,8 @@ func TestRotatingUserInPostgres(t *testing.T) {
 
 func TestRotatingUserInMySQL(t *testing.T) {
 	d := newMySQL(t)
-	a, clone := d.setUpAndServe(), d.name+"_clone"
+	a := d.setUpAndServe()
+	clone := d.name + "_clone"
 	d.do(d.root, "CREATE USER $DB_clone IDENTIFIED BY '"+myServer.Password()+"'", "GRANT ALL ON $DB.* TO $DB_clone")
 	_, err := d.beginAs(clone)()
 	d.mentions(err, "1370")

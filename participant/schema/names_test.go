@@ -117,7 +117,8 @@ func TestLibrariesIgnoreTheSearchPath(t *testing.T) {
 	isTestOrMySQL := regexp.MustCompile(`_test\.go$|(?i:/_?mysql2?\.\w+$)`)
 	// Libraries do not send these. They compare an ORM's statements with them.
 	recognized := map[string]string{"go/internal/adapters/sqldb/conn.go": `"SELECT VERSION()"`, "typescript/src/localtx/session.ts": `"select version();"`}
-	libraries, languages := os.DirFS("../../sdk"), map[string]bool{}
+	libraries := os.DirFS("../../sdk")
+	languages := map[string]bool{}
 	must(t, fs.WalkDir(libraries, ".", func(path string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil:

@@ -52,7 +52,8 @@ func CheckPoint(ctx context.Context, admin Admin, participant, stamp, nodeID str
 	prefix := fmt.Sprintf("%s.%x.", stamp, hash[:4])
 	r := &Return{Incarnation: prefix + rand.Text(), admin: admin, participant: participant}
 	if row.Stamp != stamp && strings.HasPrefix(row.Incarnation, stamp+".") {
-		r.Incarnation, r.applied = row.Incarnation, true
+		r.Incarnation = row.Incarnation
+		r.applied = true
 	}
 	switch {
 	case row.ReadOnly:

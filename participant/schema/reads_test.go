@@ -70,7 +70,8 @@ func (d *database) outcomeUntil(b receipt.Branch, watchedUntil int64) string {
 func TestAbsentOnlyWhileTheMarkerIsKept(t *testing.T) {
 	onBoth(t, func(d *database) {
 		a := d.setUpAndServe()
-		past, future := time.Now().Add(-time.Second).UnixMilli(), time.Now().Add(time.Hour).UnixMilli()
+		past := time.Now().Add(-time.Second).UnixMilli()
+		future := time.Now().Add(time.Hour).UnixMilli()
 
 		for watchedUntil, withoutMarker := range map[int64]string{past: "expired", future: "absent"} {
 			d.watchedUntil = watchedUntil

@@ -49,7 +49,8 @@ func TestForcedRemoval(t *testing.T) {
 	onBoth(t, func(d *database) {
 		d.Parallel()
 		other := newDatabase(d.T, d.isPostgres)
-		a, otherAgent := d.setUpAndServe(), other.setUpAndServe()
+		a := d.setUpAndServe()
+		otherAgent := other.setUpAndServe()
 
 		// Poll as a running agent does, because the store closes idle connections.
 		refused := make(chan error, 1)

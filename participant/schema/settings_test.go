@@ -146,7 +146,8 @@ func TestSetupRepairsTheListOfSettings(t *testing.T) {
 		t.Run(administrator, func(t *testing.T) {
 			d := newPostgres(t)
 			if administrator != "superuser" {
-				d.adminUser, d.options.AgentUser = d.name, d.name
+				d.adminUser = d.name
+				d.options.AgentUser = d.name
 			}
 			a := d.setUpAndServe()
 			accessBefore := d.text(d.root, access)

@@ -30,7 +30,8 @@ func TestFromNothingToACommitAndBack(t *testing.T) {
 	onBoth(t, func(d *database) {
 		other := newDatabase(d.T, d.isPostgres)
 		before := d.text(d.root, d.catalog())
-		d.options.AgentUser, other.options.AgentUser = schema.DefaultAgentUser, schema.DefaultAgentUser
+		d.options.AgentUser = schema.DefaultAgentUser
+		other.options.AgentUser = schema.DefaultAgentUser
 		d.do(d.app, "ALTER TABLE item ADD id serial PRIMARY KEY") // as doctor advises for a server with a binary log
 
 		a := d.setUpAndServe()
@@ -78,7 +79,8 @@ func TestAllProblemsAreReportedBeforeAnyChange(t *testing.T) {
 		ofServer := either(d, "publication everything", "innodb_flush_log_at_trx_commit")
 		before := d.text(d.root, d.catalog())
 
-		d.options.AgentPassword, d.options.AppUsers = "", []string{"misspelled"}
+		d.options.AgentPassword = ""
+		d.options.AppUsers = []string{"misspelled"}
 		d.mentions(d.setup(), ofServer, "--agent-password-file", "misspelled")
 		d.mentions(d.plan().Warnings, "cannot take part in interactive transactions: $DB.")
 		d.adminUser = d.name
@@ -93,7 +95,8 @@ func (d *database) runClient(script string) {
 	client := either(d,
 		exec.Command("psql", "-Xq", "-v", "ON_ERROR_STOP=1", d.dsn(d.adminUser)),
 		exec.Command("mariadb", "--no-defaults", "--host=127.0.0.1", fmt.Sprint("--port=", myServer.Port()), "--user=root"))
-	client.Stdin, client.Env = strings.NewReader(script), append(os.Environ(), "MYSQL_PWD="+myServer.Password())
+	client.Stdin = strings.NewReader(script)
+	client.Env = append(os.Environ(), "MYSQL_PWD="+myServer.Password())
 	if out, err := client.CombinedOutput(); err != nil {
 		d.Fatalf("%v: %s", err, out)
 	}
@@ -227,7 +230,8 @@ func TestAdministratorWhoIsNoSuperuser(t *testing.T) {
 // The administrator of a managed MariaDB or MySQL server has a list of privileges, and not all of them.
 func TestAdministratorWithAListOfPrivileges(t *testing.T) {
 	d := newMySQL(t)
-	d.adminUser, d.options.AgentUser = d.name+"_customer", schema.DefaultAgentUser
+	d.adminUser = d.name + "_customer"
+	d.options.AgentUser = schema.DefaultAgentUser
 	d.do(d.root, "CREATE USER $DB_customer IDENTIFIED BY '"+myServer.Password()+"'",
 		`GRANT SELECT, INSERT, UPDATE, DELETE, CREATE, DROP, RELOAD, PROCESS, REFERENCES, INDEX, ALTER, SHOW DATABASES, CREATE TEMPORARY TABLES,
 		LOCK TABLES, EXECUTE, REPLICATION SLAVE, REPLICATION CLIENT, CREATE VIEW, SHOW VIEW, CREATE ROUTINE, ALTER ROUTINE, CREATE USER, EVENT, TRIGGER

@@ -101,7 +101,8 @@ func TestSchemaOfAWeakerRoleIsRefused(t *testing.T) {
 
 	// The application installs a schema of its own under a running agent.
 	must(d, d.remove(time.Minute, false))
-	d.adminUser, d.options = d.name, schema.Options{}
+	d.adminUser = d.name
+	d.options = schema.Options{}
 	must(d, d.setup())
 	d.do(d.app, "GRANT SELECT ON ALL TABLES IN SCHEMA concordat TO PUBLIC")
 	eventually.True(d, "the agent refuses the new schema", func() bool {
@@ -177,7 +178,8 @@ func TestCopyOnTheSameServerCannotPrepare(t *testing.T) {
 		branchtest.Bind(d, misled)
 		copied.wantRefusal("YC002", "a copy")
 
-		original, found := branchtest.Instance(d, a).GetName(), branchtest.Instance(d, misled)
+		original := branchtest.Instance(d, a).GetName()
+		found := branchtest.Instance(d, misled)
 		if data, _, _ := strings.Cut(original, "/"); found.GetAdmitted() || strings.HasPrefix(found.GetName(), data+"/") {
 			d.Errorf("the original is %s, and the copy %v", original, found)
 		}

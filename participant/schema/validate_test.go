@@ -132,7 +132,8 @@ func TestValidateBranchDoesNotQueueBehindMaintenance(t *testing.T) {
 	d.setUpAndServe()
 	s := d.beginSerializable("SELECT * FROM item").prepare()
 
-	maintenance, vacuumed := d.connect(d.adminUser), make(chan error)
+	maintenance := d.connect(d.adminUser)
+	vacuumed := make(chan error)
 	go func() { vacuumed <- d.try(maintenance, "VACUUM FULL $.marker") }()
 	eventually.True(t, "VACUUM FULL waits", func() bool {
 		return d.text(d.root, "SELECT count(*) FROM pg_locks WHERE relation = '$.marker'::regclass AND NOT granted") == "1"

@@ -20,7 +20,8 @@ var update = flag.Bool("update", false, "freeze the current schema version in te
 
 // laterSource returns the schema of an imagined next release.
 func (d *database) laterSource(oldestAgent int) schema.Source {
-	version, prefix := d.source.Version()+1, either(d, "concordat.", "concordat_")
+	version := d.source.Version() + 1
+	prefix := either(d, "concordat.", "concordat_")
 	migration := fmt.Sprintf("ALTER TABLE %soverlay ADD added_in_%d int;\nINSERT INTO %[1]smigration (version, oldest_agent) VALUES (%[2]d, %[3]d);\n", prefix, version, oldestAgent)
 	return schema.Source{
 		Migrations:     append(slices.Clone(d.source.Migrations), migration),
@@ -128,7 +129,8 @@ func TestUpgradeFromEveryReleasedVersion(t *testing.T) {
 			// An old library must also work in a database that never had its version.
 			fresh := newDatabase(d.T, d.isPostgres)
 			must(d, fresh.setup())
-			upgraded, installed := d.signatures(), fresh.signatures()
+			upgraded := d.signatures()
+			installed := fresh.signatures()
 			for _, signature := range released {
 				if !slices.Contains(upgraded, signature) || !slices.Contains(installed, signature) {
 					d.Errorf("version %d had %s", version, signature)

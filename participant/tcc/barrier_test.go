@@ -314,7 +314,8 @@ func TestUnansweredTry(t *testing.T) {
 func TestTryOutlastsItsBudget(t *testing.T) {
 	s, a := newAgent(t)
 	w := work("t", 1)
-	reached, resume := make(chan struct{}), make(chan struct{})
+	reached := make(chan struct{})
+	resume := make(chan struct{})
 	s.setHooks(func(call, _ string, _ http.ResponseWriter) bool {
 		if call == callTry {
 			close(reached)
@@ -373,7 +374,8 @@ func TestKilledInACall(t *testing.T) {
 				if name != callTry {
 					a.mustPrepare(w)
 				}
-				db, commit := a.Store, name == callConfirm
+				db := a.Store
+				commit := name == callConfirm
 				kill := func(string, string, http.ResponseWriter) bool {
 					db.Fail(errKilled) // nothing is written any more
 					return false
@@ -412,9 +414,13 @@ func TestHeuristics(t *testing.T) {
 		w := work("t", 1)
 		a.mustPrepare(w)
 		// Settle directly in the service.
-		call, want, wantMessage := callCancel, pb.Settled_HEURISTIC_ROLLBACK, "it is cancelled here"
+		call := callCancel
+		want := pb.Settled_HEURISTIC_ROLLBACK
+		wantMessage := "it is cancelled here"
 		if !commit {
-			call, want, wantMessage = callConfirm, pb.Settled_HEURISTIC_COMMIT, "it is confirmed here"
+			call = callConfirm
+			want = pb.Settled_HEURISTIC_COMMIT
+			wantMessage = "it is confirmed here"
 		}
 		s.do(call, a.key("c1", w.Ref), nil)
 		for i := range 3 {

@@ -123,7 +123,9 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 	s, a := newAgent(t, func(o *Options) { o.URL = "http://" + address })
 	s.server.Close()
 	cfg := server.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster = "seats", a.manager, noCluster{}
+	cfg.Name = "seats"
+	cfg.ResourceManager = a.manager
+	cfg.Cluster = noCluster{}
 	branches, err := server.Open(t.Context(), cfg)
 	must(t, err)
 	defer branches.Close()
@@ -221,7 +223,10 @@ func TestPayloadIsPassedThrough(t *testing.T) {
 		if err != nil || r.Method != http.MethodPost {
 			t.Errorf("%s, %v", r.Method, err)
 		}
-		got, kind, path, key = body, r.Header.Get("Content-Type"), r.URL.Path, r.Header.Get(HeaderBranch)
+		got = body
+		kind = r.Header.Get("Content-Type")
+		path = r.URL.Path
+		key = r.Header.Get(HeaderBranch)
 	}))
 	defer s.Close()
 	_, a := newAgent(t, func(o *Options) { o.URL = s.URL + "/a%20b/v1/" })

@@ -103,7 +103,8 @@ func Open(_ context.Context, options Options) (Store, error) {
 		return nil, fmt.Errorf("journal: %w", err)
 	}
 	lifetime, stop := context.WithCancel(context.Background())
-	m.Store, m.stop = db, stop
+	m.Store = db
+	m.stop = stop
 	m.sweeping.Go(func() { m.sweep(lifetime) })
 	return m, nil
 }

@@ -79,7 +79,8 @@ func (r *record) openReservation(w participant.Work, key string) (_ *pendingTry,
 		if !o.Cancelled && o.Ref.Decode(w.ID).Digest == w.Digest {
 			try := &pendingTry{key: o.Key, noneInFlight: o.Failed}
 			changed = o.Ref.Decode(w.ID) != w.Ref || o.Failed
-			o.Ref, o.Failed = journalpb.NewRef(w.Ref), false
+			o.Ref = journalpb.NewRef(w.Ref)
+			o.Failed = false
 			return try, resource.Vote{}, changed
 		}
 	}
@@ -105,7 +106,8 @@ func (m *manager) savePrepared(ctx context.Context, w participant.Work, result [
 	}
 	var gone error
 	err = m.updateIf(w.ID, func(r *record) (changed bool) {
-		v, o := r.entry.OnPrepare(w.Ref, r.floor), r.findOpen(w.Ref)
+		v := r.entry.OnPrepare(w.Ref, r.floor)
+		o := r.findOpen(w.Ref)
 		switch {
 		case v.Step != resource.Execute:
 			vote = resource.Aborted(v.Code, v.Reason)
@@ -114,7 +116,9 @@ func (m *manager) savePrepared(ctx context.Context, w participant.Work, result [
 			gone = fmt.Errorf("transaction %s attempt %s: its open reservation is gone", w.ID, w.Attempt)
 			return false
 		}
-		r.entry, r.Key, vote = v.Entry.Hold(w, result), o.Key, resource.Prepared(result)
+		r.entry = v.Entry.Hold(w, result)
+		r.Key = o.Key
+		vote = resource.Prepared(result)
 		r.removeOpen(w.Ref)
 		return true
 	})

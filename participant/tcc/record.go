@@ -74,7 +74,8 @@ func trim(id string, stored store.Record) store.Record {
 	if len(stored.TCC.GetHeuristics()) == 0 {
 		return stored
 	}
-	r, finished := copyRecord(stored), stored.Entry.Finished()
+	r := copyRecord(stored)
+	finished := stored.Entry.Finished()
 	r.Heuristics = slices.DeleteFunc(r.Heuristics, func(h *journalpb.Reservations_Heuristic) bool {
 		return !slices.Contains(finished, h.Ref.Decode(id))
 	})

@@ -67,7 +67,8 @@ func newService(t testing.TB) *service {
 func (s *service) setHooks(before, after hook) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.before, s.after = before, after
+	s.before = before
+	s.after = after
 }
 
 func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -79,9 +80,11 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusUnauthorized)
 		return
 	}
-	call, key := strings.TrimPrefix(r.URL.Path, "/"), r.Header.Get(HeaderBranch)
+	call := strings.TrimPrefix(r.URL.Path, "/")
+	key := r.Header.Get(HeaderBranch)
 	s.mu.Lock()
-	before, after := s.before, s.after
+	before := s.before
+	after := s.after
 	s.mu.Unlock()
 	if before != nil && before(call, key, w) {
 		return
@@ -110,13 +113,15 @@ func (s *service) do(call, key string, body []byte) (status int, text string) {
 		}
 		l.State = "reserved"
 	case call == callTry && state == "cancelled":
-		status, text = http.StatusConflict, "cancelled before"
+		status = http.StatusConflict
+		text = "cancelled before"
 	case call == callConfirm && state == "reserved":
 		l.State = "confirmed"
 	case call == callCancel && (state == "" || state == "reserved"):
 		l.State = "cancelled"
 	case call == callConfirm && state != "confirmed", call == callCancel && state == "confirmed":
-		status, text = http.StatusConflict, "it is "+cmp.Or(state, "unknown")+" here"
+		status = http.StatusConflict
+		text = "it is " + cmp.Or(state, "unknown") + " here"
 	}
 	if call == callTry && status == http.StatusOK {
 		text = fmt.Sprintf(`{"seats":%d}`, l.Booking.Seats)

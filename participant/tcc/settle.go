@@ -34,7 +34,8 @@ func (m *manager) Commit(ctx context.Context, ref resource.Ref) (resource.Settle
 		m.options.Logger.Error("the service refused to confirm a reservation: an operator must check its data",
 			"txn", ref.ID, "attempt", ref.Attempt, "response", r.message())
 		err := m.update(ref.ID, func(rec *record) {
-			rec.entry, rec.Key = rec.entry.OnRollback(ref).Entry, ""
+			rec.entry = rec.entry.OnRollback(ref).Entry
+			rec.Key = ""
 			rec.addHeuristic(ref, r.message())
 		})
 		return resource.Settlement{Settled: pb.Settled_HEURISTIC_ROLLBACK, Message: r.message()}, err
@@ -56,12 +57,15 @@ func (m *manager) Rollback(ctx context.Context, ref resource.Ref) (resource.Sett
 		if st = r.settlement(ref, v); st.Settled != pb.Settled_SETTLED_DONE {
 			return false
 		}
-		r.entry, changed = v.Entry, v.Step != resource.AlreadySettled
+		r.entry = v.Entry
+		changed = v.Step != resource.AlreadySettled
 		if v.Step == resource.Apply {
-			r.Open, r.Key = append(r.Open, &reservation{Ref: journalpb.NewRef(ref), Key: r.Key, Cancelled: true}), ""
+			r.Open = append(r.Open, &reservation{Ref: journalpb.NewRef(ref), Key: r.Key, Cancelled: true})
+			r.Key = ""
 		}
 		if open = r.findOpen(ref); open != nil && !open.Cancelled {
-			open.Cancelled, changed = true, true // no try can follow (I1)
+			open.Cancelled = true // no try can follow (I1)
+			changed = true
 		}
 		return changed
 	})

@@ -89,7 +89,8 @@ func (m *manager) abandon(ctx context.Context, id string, e *sweepEntry) error {
 			if v := r.entry.OnRollback(o.Ref.Decode(id)); v.Step == resource.Tombstone {
 				r.entry = v.Entry
 			}
-			o.Cancelled, changed = true, true
+			o.Cancelled = true
+			changed = true
 		}
 		open = r.Open
 		return changed

@@ -104,7 +104,9 @@ func (f *fixture) call(ctx context.Context, method string, req any, want rpc.Err
 func TestConditions(t *testing.T) {
 	f := newFixture(t, "node/n1")
 	shop, a, n2 := f.from("client/shop"), f.from("participant/a"), f.from("node/n2")
-	own, other, endpoints := proto.String("shop-1"), proto.String("bank-1"), []string{"h:1"}
+	own := proto.String("shop-1")
+	other := proto.String("bank-1")
+	endpoints := []string{"h:1"}
 	branches := []*pb.Branch{{Participant: "a"}, {Participant: "b"}}
 	receipts := []string{"a=BRANCH", "b=BRANCH"}
 	check := func(ctx context.Context, method string, good any, bad ...any) {
@@ -158,7 +160,8 @@ func TestOnlyANodeMayNameTheCaller(t *testing.T) {
 }
 
 func TestRevokedNodeLosesItsRightsWithItsMembership(t *testing.T) {
-	f, member := newFixture(t, "node/n1"), false
+	f := newFixture(t, "node/n1")
+	member := false
 	f.guard.IsMember = func(node string) bool { return node == "n1" || member }
 	join := &pb.AddMemberRequest{Node: "n2"}
 	forwarded := f.from("node/n1", callerKey, "node/n2 certificate:1f 99999999999999") // as by the HTTP gateway
@@ -198,7 +201,8 @@ func TestEveryCallAndMessageIsChecked(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFixture(t, "node/n1")
-			ctx, info := f.from("operator/ann"), &grpc.StreamServerInfo{FullMethod: pb.Coordinator_Watch_FullMethodName}
+			ctx := f.from("operator/ann")
+			info := &grpc.StreamServerInfo{FullMethod: pb.Coordinator_Watch_FullMethodName}
 			f.call(ctx, "Coordinator/Retry", nil, allowed)
 			var got []rpc.ErrorReason
 			err := f.guard.Stream(nil, fakeStream{ctx: ctx}, info, func(_ any, s grpc.ServerStream) error {
@@ -260,7 +264,8 @@ func TestNoActionWithoutARecord(t *testing.T) {
 			f.call(f.from("operator/ann"), strings.TrimPrefix(r.Method, "/concordat.v1."), nil, rpc.ReasonNotReady)
 		}
 	}
-	f.down, f.records = nil, nil
+	f.down = nil
+	f.records = nil
 	f.call(f.from("operator/ann", reasonKey, strings.Repeat("x", 513)), "Coordinator/Retry", nil, rpc.ReasonInvalidArgument)
 	f.call(f.from("operator/ann"), "Membership/RemoveMember", &pb.RemoveMemberRequest{Force: true}, rpc.ReasonInvalidArgument)
 	token, secret := NewToken("viewer/v", "operator/ann", time.Time{})

@@ -74,7 +74,9 @@ func (g *Guard) fetch(ctx context.Context) error {
 	if g.fetched > started {
 		return nil
 	}
-	number, known, req := g.fetches.Add(1), g.policy.Load(), &pb.GetPolicyRequest{}
+	number := g.fetches.Add(1)
+	known := g.policy.Load()
+	req := &pb.GetPolicyRequest{}
 	if known != noPolicy {
 		req.KnownVersion = &known.Version
 	}
@@ -122,7 +124,9 @@ func GrantFrom(g *pb.Grant) *fsm.Grant {
 
 func policyFrom(p *pb.Policy) *fsm.Policy {
 	out := noPolicy.Clone()
-	out.Version, out.TrustDomain, out.Revoked = p.GetVersion(), p.GetTrustDomain(), p.GetRevoked()
+	out.Version = p.GetVersion()
+	out.TrustDomain = p.GetTrustDomain()
+	out.Revoked = p.GetRevoked()
 	for _, g := range p.GetGrants() {
 		out.Grants[g.GetIdentity()] = GrantFrom(g)
 	}

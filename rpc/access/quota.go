@@ -35,7 +35,8 @@ func Quotas() grpc.UnaryServerInterceptor {
 		if c.Anonymous() || c.Role == auth.Node {
 			return next(ctx, req)
 		}
-		owner, size := c.String(), callBytes+proto.Size(req.(proto.Message))
+		owner := c.String()
+		size := callBytes + proto.Size(req.(proto.Message))
 		if err := memory.Take(owner, size); err != nil {
 			if size < callBytes+limit.StreamBytes { // a larger request must not wait outside the quota
 				_, _ = turns.Wait(ctx, owner)

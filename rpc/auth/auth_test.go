@@ -85,7 +85,8 @@ func TestHandshake(t *testing.T) {
 	forger := must(newCA(ca.domain()))
 	forger.trusted = append(forger.trusted, ca.trusted...)
 	issue := func(ca *CA, id Identity) *Credentials { return must(ca.Issue(Request{Identity: id})) }
-	node, expired := issue(ca, n1), must(ca.Issue(Request{Identity: n2, Validity: -time.Minute}))
+	node := issue(ca, n1)
+	expired := must(ca.Issue(Request{Identity: n2, Validity: -time.Minute}))
 	for name, tc := range map[string]struct {
 		dialer, server *Credentials
 		peer           Identity
@@ -118,7 +119,8 @@ func TestHandshake(t *testing.T) {
 func TestReloadKeepsCredentials(t *testing.T) {
 	d := newDirectory(t, n1, n2)
 	c := must(Load(d.File(n1)))
-	good, serial := c.PEM(), c.Self().Serial()
+	good := c.PEM()
+	serial := c.Self().Serial()
 	for want, data := range map[string][]byte{
 		"PEM format":   good[:len(good)-40],
 		"/node/n2":     must(os.ReadFile(d.File(n2))),
@@ -141,11 +143,13 @@ func TestReloadKeepsCredentials(t *testing.T) {
 func TestExpiryAndRenewal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDirectory(t, n1)
-		server, renewed := must(Load(d.File(n1))), must(d.Issue(Request{Identity: n2, Validity: time.Hour}))
+		server := must(Load(d.File(n1)))
+		renewed := must(d.Issue(Request{Identity: n2, Validity: time.Hour}))
 		neglected := must(Load(d.File(n2)))
 		go server.Watch(t.Context())
 		go renewed.Watch(t.Context())
-		before, expiring := must(connect(renewed, server, n1, nil)), must(connect(neglected, server, n1, nil))
+		before := must(connect(renewed, server, n1, nil))
+		expiring := must(connect(neglected, server, n1, nil))
 		inbound := must(connect(server, renewed, n2, nil))
 		<-time.After(44 * time.Minute)
 		wantError(t, renewed.Problem(), "")

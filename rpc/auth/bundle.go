@@ -85,10 +85,12 @@ func parseBundle(s source) (*bundle, error) {
 		if listed, err = parseCertificates([]byte(s.roots)); err != nil {
 			return nil, fmt.Errorf("%s: %w", rootsFile, err)
 		}
-		b.trusted, cas = listed, slices.Concat(cas, listed)
+		b.trusted = listed
+		cas = slices.Concat(cas, listed)
 	} else if own := casOf(self.Domain(), cas); len(own) > 0 {
 		// The CAs above a subordinate are not trusted. Otherwise they would keep a replaced subordinate valid.
-		b.trusted, b.managed = own, true
+		b.trusted = own
+		b.managed = true
 	}
 	if len(b.trusted) == 0 {
 		return nil, fmt.Errorf("no trusted CA: the CA that signed the certificate must follow it in the file, or be in %s", rootsFile)
@@ -98,7 +100,8 @@ func parseBundle(s source) (*bundle, error) {
 	}
 	for _, ca := range reachable(b.chain, cas, isSignedBy) {
 		if !isRoot(ca) {
-			b.chain, b.pair.Certificate = append(b.chain, ca), append(b.pair.Certificate, ca.Raw)
+			b.chain = append(b.chain, ca)
+			b.pair.Certificate = append(b.pair.Certificate, ca.Raw)
 		}
 	}
 	for _, ca := range listed[:min(len(listed), maxAnnounced)] {
@@ -217,7 +220,8 @@ func (b *bundle) explain(leaf *x509.Certificate, usage x509.ExtKeyUsage, err err
 		return fmt.Sprintf("is signed by %.100q, an unknown authority for %s: either the certificate is outdated or lacks its intermediates, or %[2]s lacks that CA",
 			leaf.Issuer, b.Identity)
 	case isInvalid && invalid.Reason == x509.Expired:
-		whose, now := "", time.Now()
+		whose := ""
+		now := time.Now()
 		if invalid.Cert != leaf {
 			whose = fmt.Sprintf("depends on the CA %.100q, which ", invalid.Cert.Subject)
 		}
@@ -254,9 +258,13 @@ func (b *bundle) checkExpiry() error {
 
 // expiryError says what expires, and what helps. A renewal does not help if the CA has expired too.
 func (b *bundle) expiryError(verb string) error {
-	what, when, remedy := "certificate", b.expires, "renew it with 'concordat cert renew'"
+	what := "certificate"
+	when := b.expires
+	remedy := "renew it with 'concordat cert renew'"
 	if !b.caExpires.IsZero() && (b.caExpires.Equal(b.expires) || time.Now().After(b.caExpires)) {
-		what, when, remedy = "CA", b.caExpires, "replace it with the three steps of 'concordat cert rotate-ca'"
+		what = "CA"
+		when = b.caExpires
+		remedy = "replace it with the three steps of 'concordat cert rotate-ca'"
 	}
 	if !b.managed {
 		remedy = "get a new certificate and chain from the CA that issued it"

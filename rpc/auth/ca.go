@@ -168,7 +168,9 @@ func sign(template *x509.Certificate, validity time.Duration, issuer *tls.Certif
 		return tls.Certificate{}, fmt.Errorf("generate a key: %w", err)
 	}
 	now := time.Now()
-	template.NotBefore, template.NotAfter, template.BasicConstraintsValid = now.Add(-backdate), now.Add(validity), true
+	template.NotBefore = now.Add(-backdate)
+	template.NotAfter = now.Add(validity)
+	template.BasicConstraintsValid = true
 	if issuer == nil {
 		issuer = &tls.Certificate{Leaf: template, PrivateKey: key}
 	}

@@ -60,7 +60,10 @@ func (ca issued) issue(uris string, change func(*x509.Certificate)) issued {
 
 func (ca issued) below(name, uri string, validity time.Duration) issued {
 	return ca.issue(uri, func(c *x509.Certificate) {
-		c.Subject.CommonName, c.IsCA, c.KeyUsage, c.NotAfter = name, true, x509.KeyUsageCertSign, time.Now().Add(validity)
+		c.Subject.CommonName = name
+		c.IsCA = true
+		c.KeyUsage = x509.KeyUsageCertSign
+		c.NotAfter = time.Now().Add(validity)
 	})
 }
 
@@ -165,7 +168,8 @@ func TestCompanyCertificates(t *testing.T) {
 	})
 	alone := west.issue(id, nil)
 	alone.Certificate.Certificate = alone.Certificate.Certificate[:1]
-	requests, honest := ports(t, server), west.issue(id, nil).mount(t.TempDir(), root)
+	requests := ports(t, server)
+	honest := west.issue(id, nil).mount(t.TempDir(), root)
 	for name, tc := range map[string]struct {
 		cert issued
 		want string
@@ -262,7 +266,8 @@ func TestSubordinate(t *testing.T) {
 	}
 	_, err := load(east)
 	wantError(t, err, "exactly one URI")
-	d, first := Directory(t.TempDir()), must(load(east.below("first", production, time.Hour)))
+	d := Directory(t.TempDir())
+	first := must(load(east.below("first", production, time.Hour)))
 	check(d.CreateWith(first))
 	server := must(d.Issue(Request{Identity: n1}))
 	company := must(Load(east.issue(production+"/operator/eve", nil).mount(t.TempDir(), root)))

@@ -265,7 +265,8 @@ func (d Directory) AddCA(next *CA) error {
 		case bytes.Equal(next.signer.Leaf.RawSubjectPublicKeyInfo, ca.signer.Leaf.RawSubjectPublicKeyInfo):
 			return errors.New("the next CA needs a new key")
 		}
-		ca.trusted, ca.parents = append(ca.trusted, next.signer.Leaf), append(ca.parents, next.parents...)
+		ca.trusted = append(ca.trusted, next.signer.Leaf)
+		ca.parents = append(ca.parents, next.parents...)
 		return d.saveCA(nextCAKeyFile, next)
 	})
 }

@@ -88,7 +88,8 @@ func (c *Credentials) CloseInvalid() {
 // conn.authenticate, so that it can explain a rejection.
 func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protocol string) (*conn, *tls.Config) {
 	conn := &conn{Conn: raw, owner: c, dialed: dialed, own: c.current.Load()}
-	protocols, completed := []string{protocol}, func() {}
+	protocols := []string{protocol}
+	completed := func() {}
 	if dialed {
 		protocols = append(protocols, conn.own.announced...)
 	}
@@ -236,7 +237,8 @@ func (c *Credentials) Serve(server *http.Server, l net.Listener) error {
 	if c == nil {
 		return server.Serve(l)
 	}
-	next, connContext := server.Handler, server.ConnContext
+	next := server.Handler
+	connContext := server.ConnContext
 	server.ConnContext = func(ctx context.Context, secured net.Conn) context.Context {
 		if connContext != nil {
 			ctx = connContext(ctx, secured)
@@ -287,7 +289,8 @@ func (l httpListener) Accept() (net.Conn, error) {
 	}
 	conn, config := l.owner.configure(raw, false, Identity{}, "http/1.1")
 	// ClientCAs keeps browsers from offering unrelated certificates.
-	config.ClientAuth, config.ClientCAs = tls.RequestClientCert, conn.own.pool
+	config.ClientAuth = tls.RequestClientCert
+	config.ClientCAs = conn.own.pool
 	return tls.Server(conn, config), nil
 }
 
@@ -298,7 +301,8 @@ func HTTPErrorLog(to hclog.Logger) *log.Logger { return log.New(httpErrorLog{to}
 type httpErrorLog struct{ hclog.Logger }
 
 func (l httpErrorLog) Write(line []byte) (int, error) {
-	level, text := hclog.Warn, strings.TrimSpace(string(line))
+	level := hclog.Warn
+	text := strings.TrimSpace(string(line))
 	if strings.HasPrefix(text, "http: TLS handshake error") {
 		level = hclog.Debug
 	}

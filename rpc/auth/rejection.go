@@ -43,7 +43,8 @@ func (e *CertificateError) Unwrap() error { return e.Err }
 func rejectionFrames(reason []byte) []byte {
 	var frames bytes.Buffer
 	f := http2.NewFramer(&frames, nil)
-	_, _ = f.WriteSettings(), f.WriteRawFrame(rejectionFrame, 0, 0, reason) // a Buffer does not fail
+	_ = f.WriteSettings() // a Buffer does not fail
+	_ = f.WriteRawFrame(rejectionFrame, 0, 0, reason)
 	return frames.Bytes()
 }
 
@@ -53,7 +54,8 @@ var rejectionHeader = len(rejectionFrames(nil))
 // data would reset the connection, and the peer could lose the reason.
 func reject(secured net.Conn, cause error) {
 	defer secured.Close()
-	reason, in := fsm.Truncate(cause.Error(), maxReason), io.LimitReader(secured, maxDiscarded)
+	reason := fsm.Truncate(cause.Error(), maxReason)
+	in := io.LimitReader(secured, maxDiscarded)
 	if _, err := secured.Write(rejectionFrames([]byte(reason))); err != nil {
 		return
 	}

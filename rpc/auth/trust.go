@@ -27,7 +27,8 @@ func (c *Credentials) Trusts() []Trust {
 	if c == nil {
 		return nil
 	}
-	b, found := c.current.Load(), map[[2]string]Trust{}
+	b := c.current.Load()
+	found := map[[2]string]Trust{}
 	for key := range c.conns.Range {
 		if conn := key.(*conn); !conn.dialed {
 			t := trustOf(conn.peer, conn.announced)
@@ -54,7 +55,8 @@ func (c *Credentials) Lag(t Trust) string {
 		return "has a certificate of another CA than these credentials"
 	}
 	for _, ca := range b.trusted {
-		hash, isBelow := hashOf(ca), len(reachable([]*x509.Certificate{ca}, b.trusted, isSignedBy)) > 0
+		hash := hashOf(ca)
+		isBelow := len(reachable([]*x509.Certificate{ca}, b.trusted, isSignedBy)) > 0
 		if len(t.CAs) > 0 && !isBelow && slices.Contains(b.announced, hash) && !slices.Contains(t.CAs, hash) {
 			return "does not trust the CA " + ca.Subject.String()
 		}

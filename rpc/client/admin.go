@@ -131,7 +131,8 @@ func withoutAliases(all []NodeStatus) []NodeStatus {
 	var unique []NodeStatus
 	for _, n := range all {
 		if key := [2]string{n.Status.GetClusterId(), n.Status.GetNode()}; n.Err == nil && !seen[key] {
-			seen[key], responded[n.Status.GetNode()] = true, true
+			seen[key] = true
+			responded[n.Status.GetNode()] = true
 			unique = append(unique, n)
 		}
 	}
@@ -270,7 +271,8 @@ func (c *Client) ListLostCommits(ctx context.Context, participant string) (*pb.L
 	for err == nil && all.GetNext() != "" {
 		var page *pb.ListLostCommitsResponse
 		page, err = c.ClusterClient.ListLostCommits(ctx, &pb.ListLostCommitsRequest{Participant: participant, After: all.GetNext()})
-		all.Commits, all.Next = append(all.Commits, page.GetCommits()...), page.GetNext()
+		all.Commits = append(all.Commits, page.GetCommits()...)
+		all.Next = page.GetNext()
 	}
 	if err != nil {
 		return nil, err

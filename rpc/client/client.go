@@ -60,8 +60,10 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 	c := &Client{pool: rpc.NewPool(rpc.Dialer(creds, opts...)), router: newRouter(nodes), listed: nodes, stop: stop}
 	c.detector = &failureDetector{pool: c.pool, router: c.router}
 	conn := invoker(c.invoke)
-	c.AccessClient, c.ClusterClient = pb.NewAccessClient(conn), pb.NewClusterClient(conn)
-	c.CoordinatorClient, c.MembershipClient = pb.NewCoordinatorClient(conn), pb.NewMembershipClient(conn)
+	c.AccessClient = pb.NewAccessClient(conn)
+	c.ClusterClient = pb.NewClusterClient(conn)
+	c.CoordinatorClient = pb.NewCoordinatorClient(conn)
+	c.MembershipClient = pb.NewMembershipClient(conn)
 	c.background.Go(func() { creds.Watch(ctx) })
 	c.background.Go(func() { c.refreshLoop(ctx) })
 	return c, nil

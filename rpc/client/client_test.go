@@ -22,7 +22,8 @@ func TestNewChecksAddresses(t *testing.T) {
 
 func TestCallsSkipDeadNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n, dead := startNode(t), newAddress()
+		n := startNode(t)
+		dead := newAddress()
 		n.setStatus(&pb.StatusResponse{Index: 100, Nodes: members(dead)})
 		c := clientOf(t, dead, n.addr, newAddress())
 		if resp, err := c.Get(t.Context(), &pb.GetRequest{Id: "a"}); err != nil || resp.GetId() != "a" || c.Index() != 300 {
@@ -36,7 +37,9 @@ func TestCallsSkipDeadNodes(t *testing.T) {
 
 func TestStatusAllFindsEveryNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, b, dead := startNode(t), startNode(t), newAddress()
+		a := startNode(t)
+		b := startNode(t)
+		dead := newAddress()
 		a.setStatus(&pb.StatusResponse{Node: "n1", LeaderRpcAddress: b.addr, Nodes: members(a.addr, b.addr, dead)})
 		b.setStatus(&pb.StatusResponse{Node: "n2", LeaderRpcAddress: b.addr, Nodes: members(a.addr, b.addr, dead)})
 		c := clientOf(t, a.addr)
@@ -63,7 +66,8 @@ func TestStatusAllWaitsForASlowConnection(t *testing.T) {
 
 func TestStatusAllLeavesTimeForItsCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		paused, ctx := startNode(t), within(t, time.Second)
+		paused := startNode(t)
+		ctx := within(t, time.Second)
 		paused.paused.Store(true)
 		if all := clientOf(t, paused.addr).StatusAll(ctx); all[0].Err == nil || ctx.Err() != nil {
 			t.Errorf("node: %v, context: %v", all[0].Err, ctx.Err())
@@ -87,7 +91,9 @@ func TestRefusedRetryMentionsTheEarlierTry(t *testing.T) {
 // A node's announced address may be unreachable for the client, for example outside a container network.
 func TestStatusAllShowsANodeOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, b, announced := startNode(t), startNode(t), members(newAddress(), newAddress())
+		a := startNode(t)
+		b := startNode(t)
+		announced := members(newAddress(), newAddress())
 		a.setStatus(&pb.StatusResponse{Node: "n1", Nodes: announced})
 		b.setStatus(&pb.StatusResponse{Node: "n2", Nodes: announced})
 		if all := clientOf(t, a.addr, b.addr).StatusAll(t.Context()); len(all) != 2 || all[0].Err != nil || all[1].Err != nil {
@@ -99,7 +105,8 @@ func TestStatusAllShowsANodeOnce(t *testing.T) {
 func TestOutcomesAsksTheNodeNamed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b := startNode(t), startNode(t)
-		c, req := clientOf(t, a.addr, b.addr), &pb.OutcomesRequest{Branches: []*pb.BranchRef{{Id: "x"}, {Id: "y"}}}
+		c := clientOf(t, a.addr, b.addr)
+		req := &pb.OutcomesRequest{Branches: []*pb.BranchRef{{Id: "x"}, {Id: "y"}}}
 		if resp, err := c.Outcomes(t.Context(), b.addr, req); err != nil || resp.GetTerm() != 2 {
 			t.Errorf("got %v, %v", resp, err)
 		}

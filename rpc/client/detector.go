@@ -54,7 +54,8 @@ func (d *failureDetector) attend(ctx context.Context, try *slowTry) {
 	d.mu.Lock()
 	if len(d.waiting) == 0 {
 		running, stop := context.WithCancel(context.Background())
-		d.waiting, d.stop = map[*slowTry]struct{}{}, stop
+		d.waiting = map[*slowTry]struct{}{}
+		d.stop = stop
 		go d.run(running)
 	}
 	d.waiting[try] = struct{}{}
@@ -93,7 +94,8 @@ func (d *failureDetector) run(ctx context.Context) {
 
 // connections returns where to ask: on the connections of the slow tries, and at all nodes if a new leader matters.
 func (d *failureDetector) connections() map[*rpc.Conn]auth.Role {
-	conns, leaderMatters := map[*rpc.Conn]auth.Role{}, false
+	conns := map[*rpc.Conn]auth.Role{}
+	leaderMatters := false
 	d.mu.Lock()
 	for try := range d.waiting {
 		conns[try.conn] = try.role

@@ -33,7 +33,8 @@ func elect(term uint64, id, address string, nodes ...*fakeNode) {
 
 // startPair returns two nodes, of which the first leads in term 5, and a client that knows them.
 func startPair(t *testing.T, first, second reply) (n1, n2 *fakeNode, c *Client) {
-	n1, n2 = startNode(t, first), startNode(t, second)
+	n1 = startNode(t, first)
+	n2 = startNode(t, second)
 	for _, n := range []*fakeNode{n1, n2} {
 		n.setStatus(&pb.StatusResponse{Nodes: members(n1.addr, n2.addr)})
 	}
@@ -91,7 +92,9 @@ func TestCallsFollowAFailoverBehindABalancerOfRequests(t *testing.T) {
 func TestCallsFollowAFailoverBehindABalancerOfConnections(t *testing.T) {
 	for name, call := range endsOfARun {
 		synctest.Test(t, func(t *testing.T) {
-			n1, n2, balancer := startNode(t, hang), startNode(t, commit), newAddress()
+			n1 := startNode(t, hang)
+			n2 := startNode(t, commit)
+			balancer := newAddress()
 			routeTo := func(n *fakeNode) {
 				l, _ := listeners.Load(n.addr)
 				listeners.Store(balancer, l)

@@ -113,7 +113,8 @@ func startNode(t *testing.T, replies ...reply) *fakeNode {
 }
 
 func (n *fakeNode) start() {
-	l, s := bufconn.Listen(16<<10), rpc.NewServer(rpc.ServerOptions{})
+	l := bufconn.Listen(16 << 10)
+	s := rpc.NewServer(rpc.ServerOptions{})
 	pb.RegisterCoordinatorServer(s, n)
 	pb.RegisterClusterServer(s, n)
 	pb.RegisterKVServer(s, n)

@@ -44,7 +44,8 @@ func TestAnswerOfAnUnlistedNode(t *testing.T) {
 // A minority of the listed nodes may belong to the wrong cluster, and so may either half.
 func TestClusterCannotBeIdentified(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ours, foreign := startNode(t, commit), startForeign(t)
+		ours := startNode(t, commit)
+		foreign := startForeign(t)
 		mustRefuse(t, clientOf(t, newAddress(), newAddress(), foreign.addr), booking(), rpc.ReasonUnreachable)
 		mustRefuse(t, clientOf(t, ours.addr, foreign.addr), booking(), rpc.ReasonWrongCluster)
 		mustRefuse(t, clientOf(t, foreign.addr, ours.addr), booking(), rpc.ReasonWrongCluster)

@@ -38,7 +38,8 @@ var readOnly = []string{
 // invoke calls a method at any node, with retries. Unless the method is readOnly, it first identifies the cluster. If
 // a retry is then refused after a try with an unknown result, the error says that the change may have been made.
 func (c *Client) invoke(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
-	mutates, uncertain := !slices.Contains(readOnly, method), false
+	mutates := !slices.Contains(readOnly, method)
+	uncertain := false
 	if mutates {
 		if err := c.identify(ctx); err != nil {
 			return err

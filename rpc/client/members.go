@@ -45,7 +45,8 @@ func (c *Client) refreshLoop(ctx context.Context) {
 func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err error) {
 	id := rand.Text()
 	err = retryCall(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) {
-		req, member := &pb.BootstrapRequest{RequestId: id}, ""
+		req := &pb.BootstrapRequest{RequestId: id}
+		member := ""
 		var silent *rpc.Error
 		for _, n := range queryAll(ctx, c.listed, c.awaitStatus) {
 			if e := rpc.FromError(n.Err); e != nil {
@@ -82,7 +83,8 @@ func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err
 // that need not be trusted: the client uses them only if two of them prove their id and report the given cluster and
 // generation, so the certificate of one removed node cannot mislead it. Discover reports whether it now uses them.
 func (c *Client) Discover(ctx context.Context, nodes map[string]string, clusterID string, generation uint32) bool {
-	known, idAt := distinct(slices.Concat(c.Nodes(), c.listed)), map[string]string{}
+	known := distinct(slices.Concat(c.Nodes(), c.listed))
+	idAt := map[string]string{}
 	for id, address := range nodes {
 		idAt[address] = id
 	}

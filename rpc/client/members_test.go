@@ -10,7 +10,8 @@ import (
 func TestDiscover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, listed := startNode(t, commit), startNode(t, commit), startNode(t, commit)
-		both, c := map[string]string{"n1": a.addr, "n2": b.addr}, clientOf(t, listed.addr)
+		both := map[string]string{"n1": a.addr, "n2": b.addr}
+		c := clientOf(t, listed.addr)
 		for _, n := range []*fakeNode{a, b} {
 			n.setStatus(&pb.StatusResponse{Generation: 1, Nodes: members(a.addr, b.addr)})
 		}

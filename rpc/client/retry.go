@@ -94,7 +94,8 @@ func (r *retrier) pause(ctx context.Context, e *rpc.Error, redirected bool) erro
 		if overloaded {
 			delays = retry.Backoff(max(e.RetryAfter, retryMax), overloadMax)
 		}
-		r.delays, r.overloaded = &delays, overloaded
+		r.delays = &delays
+		r.overloaded = overloaded
 	}
 	return retry.Sleep(ctx, max(r.delays.NextBackOff(), e.RetryAfter))
 }
@@ -210,6 +211,7 @@ func (c *Client) rejectsAllNodes() bool {
 // unauthenticated returns the final error of a call whose try failed with e because of a certificate.
 func unauthenticated(e *rpc.Error) *rpc.Error {
 	final := *e
-	final.Reason, final.Message = rpc.ReasonUnauthenticated, e.Message+"; check --nodes and --credentials"
+	final.Reason = rpc.ReasonUnauthenticated
+	final.Message = e.Message + "; check --nodes and --credentials"
 	return &final
 }

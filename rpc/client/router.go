@@ -46,7 +46,11 @@ func newRouter(nodes []string) *router {
 func (r *router) reset(cluster string, nodes []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.cluster, r.nodes, r.listed, r.leader, r.index = cluster, slices.Clone(nodes), nodes, "", 0
+	r.cluster = cluster
+	r.nodes = slices.Clone(nodes)
+	r.listed = nodes
+	r.leader = ""
+	r.index = 0
 	r.leadership = leadership{}
 	clear(r.addresses)
 }

@@ -43,7 +43,8 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	}
 	ctx = tracing.Outgoing(ctx)
 	r := retrier{nodes: len(c.Nodes())}
-	index, mayHaveBegun := c.Index(), false
+	index := c.Index()
+	mayHaveBegun := false
 	newID := req.Id == nil // the client generates the id, so no earlier call has submitted it
 	if req.Since == nil {
 		sent.Since = since(index, newID)

@@ -52,7 +52,8 @@ func checkSameRequest(t *testing.T, requests ...*pb.SubmitRequest) {
 func TestSubmitReturnsCommitAndAbort(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, outcome := range []pb.Outcome{pb.Outcome_COMMIT, pb.Outcome_ABORT} {
-			n, req := startNode(t, respond(outcome, "")), booking()
+			n := startNode(t, respond(outcome, ""))
+			req := booking()
 			resp, err := clientOf(t, n.addr).Submit(t.Context(), req)
 			if err != nil || resp.GetOutcome() != outcome {
 				t.Fatalf("got %v, %v", resp, err)
@@ -95,7 +96,8 @@ func TestSubmitLearnsLeaderFromResponse(t *testing.T) {
 // The client must not try an unreachable leader on every call.
 func TestUnreachableLeaderIsNotPreferredAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		follower, dead := startNode(t, respond(pb.Outcome_COMMIT, "n2")), newAddress()
+		follower := startNode(t, respond(pb.Outcome_COMMIT, "n2"))
+		dead := newAddress()
 		follower.setStatus(&pb.StatusResponse{LeaderRpcAddress: dead, Nodes: members(follower.addr, dead)})
 		c := clientOf(t, follower.addr)
 		mustCommit(t, c, 3)
@@ -112,7 +114,9 @@ func TestSubmitSurvivesANodeThatFailsInMidCall(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				failing, other, start := startNode(t, hang), startNode(t, commit), time.Now()
+				failing := startNode(t, hang)
+				other := startNode(t, commit)
+				start := time.Now()
 				time.AfterFunc(time.Second, func() { fault(failing) })
 				mustCommit(t, clientOf(t, failing.addr, other.addr), 1)
 				if took := time.Since(start); took > time.Second+probeInterval+statusTimeout+retryMax {
@@ -154,10 +158,11 @@ func TestConcurrentCallsWhileANodeDies(t *testing.T) {
 
 func TestSubmitWaitsForASlowButHealthyNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		slow, other := startNode(t, func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+		slow := startNode(t, func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 			time.Sleep(15 * time.Second)
 			return commit(ctx, req)
-		}), startNode(t, commit)
+		})
+		other := startNode(t, commit)
 		c := clientOf(t, slow.addr, other.addr)
 		c.stop() // the refresh of the members would also call Status
 		mustCommit(t, c, 1)
@@ -224,7 +229,8 @@ func TestSubmitEndsWithItsContext(t *testing.T) {
 
 func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, req := clientOf(t, newAddress(), newAddress()), booking()
+		c := clientOf(t, newAddress(), newAddress())
+		req := booking()
 		for _, req.Since = range []*uint64{nil, proto.Uint64(7)} {
 			if e := mustRefuse(t, c, req, rpc.ReasonUnreachable); !strings.Contains(e.Message, "connection refused") {
 				t.Errorf("%q does not say why", e.Message)
@@ -281,7 +287,8 @@ func TestSubmitOverloaded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const hint = 150 * time.Millisecond
 		busy := fail(&rpc.Error{Reason: rpc.ReasonOverloaded, RetryAfter: hint})
-		c, start := clientOf(t, startNode(t, busy, commit).addr), time.Now()
+		c := clientOf(t, startNode(t, busy, commit).addr)
+		start := time.Now()
 		if mustCommit(t, c, 1); time.Since(start) < hint {
 			t.Errorf("tried again after %s, the hint was %s", time.Since(start), hint)
 		}

@@ -91,7 +91,8 @@ func (w *watch) run(ctx context.Context, addr string) error {
 
 // deliver passes an event to f and records its token for resuming.
 func (w *watch) deliver(event *pb.WatchEvent) error {
-	w.lastEvent, w.retrier = time.Now(), retrier{}
+	w.lastEvent = time.Now()
+	w.retrier = retrier{}
 	if event.GetToken() == "" {
 		w.existing = append(w.existing, event)
 		return nil
@@ -102,7 +103,8 @@ func (w *watch) deliver(event *pb.WatchEvent) error {
 		}
 	}
 	w.existing = nil
-	w.req.Resume, w.req.Existing = event.GetToken(), false
+	w.req.Resume = event.GetToken()
+	w.req.Existing = false
 	w.lastEvent = time.Now() // time spent in f does not count against watchRetryTimeout
 	return nil
 }

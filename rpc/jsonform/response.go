@@ -40,7 +40,8 @@ type encoder struct {
 }
 
 func (e *encoder) add(text []byte, err error) {
-	e.text, e.err = append(e.text, text...), cmp.Or(e.err, err)
+	e.text = append(e.text, text...)
+	e.err = cmp.Or(e.err, err)
 }
 
 // end closes an object or a list, in which a comma follows each item.
@@ -52,9 +53,11 @@ func (e *encoder) message(m protoreflect.Message) {
 		if f.optional && !m.Has(f.descriptor) {
 			continue
 		}
-		field, v := f.descriptor, m.Get(f.descriptor)
+		field := f.descriptor
+		v := m.Get(f.descriptor)
 		if f.embedded && !isJSON(v.Bytes()) {
-			f.name, f.embedded = f.name+base64Suffix, false
+			f.name = f.name + base64Suffix
+			f.embedded = false
 		}
 		e.text = append(append(append(e.text, '"'), f.name...), `":`...)
 		switch {
@@ -84,7 +87,8 @@ func (e *encoder) entries(field protoreflect.FieldDescriptor, entries protorefle
 	for key, v := range entries.Range {
 		var entry encoder
 		entry.value(field, v)
-		o[key.String()], e.err = json.RawMessage(entry.text), cmp.Or(e.err, entry.err)
+		o[key.String()] = json.RawMessage(entry.text)
+		e.err = cmp.Or(e.err, entry.err)
 	}
 	line, err := o.Line()
 	e.add(bytes.TrimSpace(line), err)
@@ -94,7 +98,8 @@ func (e *encoder) value(field protoreflect.FieldDescriptor, v protoreflect.Value
 	switch field.Kind() {
 	case protoreflect.StringKind:
 		text, err := jsontext.AppendQuote(e.text, v.String())
-		e.text, e.err = text, cmp.Or(e.err, err)
+		e.text = text
+		e.err = cmp.Or(e.err, err)
 	case protoreflect.BytesKind:
 		e.text = append(base64.StdEncoding.AppendEncode(append(e.text, '"'), v.Bytes()), '"')
 	case protoreflect.BoolKind:
@@ -122,7 +127,8 @@ func (e *encoder) value(field protoreflect.FieldDescriptor, v protoreflect.Value
 			for range 3 {
 				text = bytes.TrimSuffix(text, []byte("000"))
 			}
-			e.text, e.err = append(bytes.TrimSuffix(text, []byte(".")), `Z"`...), cmp.Or(e.err, m.CheckValid())
+			e.text = append(bytes.TrimSuffix(text, []byte(".")), `Z"`...)
+			e.err = cmp.Or(e.err, m.CheckValid())
 		case *durationpb.Duration:
 			e.add(protojson.Marshal(m))
 		default:

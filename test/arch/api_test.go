@@ -122,7 +122,8 @@ func (a *api) addPackage(dir, as, only string) {
 func (a *api) addDeclaration(s *source, d ast.Decl, as, only string) {
 	wanted := func(name string) bool { return token.IsExported(name) && (only == "" || name == only) }
 	if f, ok := d.(*ast.FuncDecl); ok {
-		owner, name := f.Name.Name, f.Name.Name
+		owner := f.Name.Name
+		name := f.Name.Name
 		if f.Recv != nil {
 			owner = strings.TrimPrefix(types.ExprString(f.Recv.List[0].Type), "*")
 			name = owner + "." + name

@@ -79,7 +79,8 @@ func compareWithPage(page string, files []*source) (problems []string) {
 	var quotes [][]string
 	unused := map[int]string{}
 	for i, match := range quoteLine.FindAllStringSubmatch(page, -1) {
-		quotes, unused[i] = append(quotes, words(match[1])), match[1]
+		quotes = append(quotes, words(match[1]))
+		unused[i] = match[1]
 	}
 
 	var states []string
@@ -92,7 +93,8 @@ func compareWithPage(page string, files []*source) (problems []string) {
 		for _, l := range literals {
 			states = append(states, sqlState.FindAllString(l.text, -1)...)
 
-			message, isQuoted := words(l.text), false
+			message := words(l.text)
+			isQuoted := false
 			for i, quote := range quotes {
 				if startsWith(message, quote) {
 					delete(unused, i)

@@ -55,7 +55,8 @@ func anchors(text string) (list []string) {
 
 // Every relative link leads to a file and its heading, and every page that any file names exists.
 func TestLinks(t *testing.T) {
-	all, headings := sources(t), map[string][]string{}
+	all := sources(t)
+	headings := map[string][]string{}
 	for _, s := range all {
 		if path.Ext(s.path) == ".md" {
 			headings[s.path] = anchors(s.text)
@@ -98,7 +99,8 @@ func TestLinks(t *testing.T) {
 
 // A comment cites a decision record by its number, so TestLinks does not notice when that record is deleted.
 func TestLinksToDecisionRecords(t *testing.T) {
-	all, exists := sources(t), map[string]bool{}
+	all := sources(t)
+	exists := map[string]bool{}
 	for _, s := range all {
 		if path.Dir(s.path) == "docs/adr" {
 			number, _, _ := strings.Cut(path.Base(s.path), "-")
@@ -128,7 +130,8 @@ func TestLinksToDecisionRecords(t *testing.T) {
 
 // Every page is in the index, and every ADR in the index of the ADRs.
 func TestIndexes(t *testing.T) {
-	all, linked := sources(t), map[string][]string{}
+	all := sources(t)
+	linked := map[string][]string{}
 	for _, s := range all {
 		linked[s.path] = links(s)
 	}

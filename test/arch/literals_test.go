@@ -75,7 +75,8 @@ func (s *syntax) literals(code string) (list []*literal, err error) {
 		spaced := code[end : end+match[1]]
 		token := strings.TrimSpace(spaced)
 		isDocstring := len(open) == 1 && docstring.MatchString(spaced)
-		isComment, isString := match[2] >= 0 || isDocstring, match[4] >= 0
+		isComment := match[2] >= 0 || isDocstring
+		isString := match[4] >= 0
 		end += match[1]
 		current := &open[len(open)-1]
 
@@ -103,7 +104,8 @@ func (s *syntax) literals(code string) (list []*literal, err error) {
 		case previousIsString || !operandPart.MatchString(token):
 			*current = nil
 		}
-		previous, previousIsString = token, isString
+		previous = token
+		previousIsString = isString
 	}
 
 	if len(open) > 1 {

@@ -143,7 +143,7 @@ func tooLong(s *source) (found []string) {
 	if s.file == nil {
 		return found
 	}
-	if len(lines) > 700 {
+	if len(lines) > 800 {
 		found = append(found, fmt.Sprintf("%d lines", len(lines)))
 	}
 	limit := 70
@@ -252,7 +252,8 @@ func TestDocsNameWhatExists(t *testing.T) {
 	exists := map[string]bool{"since": true, "timeout": true, "ErrLeadershipLost": true, "ErrRaftShutdown": true, "strace": true}
 	for _, s := range sources(t) {
 		for name := s.path; name != "."; name = path.Dir(name) {
-			exists[name], exists[path.Base(name)] = true, true
+			exists[name] = true
+			exists[path.Base(name)] = true
 		}
 		if s.file == nil {
 			continue

@@ -34,7 +34,8 @@ func agents(ctx context.Context, b *bench) {
 	var rows []row
 	var losses []func()
 	for i, shape := range []string{separateAgents, agentsInNodes} {
-		db, bed := b.postgres(), b.newTestbed(fmt.Sprint("agents-", i))
+		db := b.postgres()
+		bed := b.newTestbed(fmt.Sprint("agents-", i))
 		bed.agentsInNodes = shape == agentsInNodes
 		c, dsns := bed.startLedgers(ctx, db)
 		c.assignGroups(ctx)

@@ -47,7 +47,8 @@ func typeScriptCost(ctx context.Context, b *bench) {
 // buildTypeScript compiles the library of a tree, with the packages that this tree pins.
 func buildTypeScript(ctx context.Context, source string) {
 	check(skip.NeedsProgram("node", "nodejs"))
-	root, library := repository(ctx), filepath.Join(source, "sdk/typescript")
+	root := repository(ctx)
+	library := filepath.Join(source, "sdk/typescript")
 	must(output(ctx, root, "make", "-C", "sdk/typescript"))
 	if source != root {
 		must(output(ctx, library, "ln", "-sfn", filepath.Join(root, "sdk/typescript/node_modules"), "node_modules"))
@@ -57,7 +58,8 @@ func buildTypeScript(ctx context.Context, source string) {
 
 // measureScript measures the transfers of an application that takes the DSNs of its two databases as its last arguments.
 func (b *bench) measureScript(ctx context.Context, name string, command ...string) {
-	db, bed := b.postgres(), b.newTestbed(name)
+	db := b.postgres()
+	bed := b.newTestbed(name)
 	c, dsns := bed.startLedgers(ctx, db)
 	a := bed.startApplication(ctx, c.system(name, nil, db.processes, nil), bed.openPools(db, dsns), usualCallers,
 		append(command, dsns[:]...), c.environment())

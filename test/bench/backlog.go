@@ -23,7 +23,9 @@ func backlog(ctx context.Context, b *bench) {
 	c := b.newTestbed("backlog").startCluster(ctx, localcluster.Config{
 		ServerArgs: []string{"--max-in-flight", limit, "--max-undelivered", limit, "--max-in-flight-bytes", fmt.Sprint(1 << 30)},
 	})
-	noops, branches, start := c.startNoopPair(ctx), noopBranches(noopPair, payloadBytes)(0, 0), time.Now()
+	noops := c.startNoopPair(ctx)
+	branches := noopBranches(noopPair, payloadBytes)(0, 0)
+	start := time.Now()
 	check(noops[0].Pause())
 	clients := c.bed.connect(c.Addresses())
 	repeat(ctx, b.InDoubt, 512, func(caller, _ int) error {
@@ -88,7 +90,8 @@ func (b *bench) finishBacklog(ctx context.Context, c *cluster, noops []*localclu
 	if open < b.InDoubt {
 		check(fmt.Errorf("%d of %d transactions are unfinished", open, b.InDoubt))
 	}
-	condition, killed := fmt.Sprintf("%d in doubt", b.InDoubt), time.Now()
+	condition := fmt.Sprintf("%d in doubt", b.InDoubt)
+	killed := time.Now()
 	check(errors.Join(c.Nodes[c.leader].Kill(), noops[0].Resume()))
 	s.drain(ctx)
 	b.addTime(s.name, condition, untilDrained, time.Since(killed))

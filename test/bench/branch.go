@@ -34,7 +34,8 @@ const (
 func branchCost(ctx context.Context, b *bench, db *server) {
 	c, dsns := b.newTestbed("branch").startLedgers(ctx, db)
 	check(c.Close()) // it was needed only to admit the databases
-	pools, client := b.openPools(db, dsns), c.bed.clientWithoutCluster()
+	pools := b.openPools(db, dsns)
+	client := c.bed.clientWithoutCluster()
 
 	branchIn := func(name string, wrapped *sql.DB) *system {
 		return &system{name: db.name + name, do: func(ctx context.Context, _ int, number uint64) error {
@@ -66,7 +67,8 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 	}
 	for round := range min(10*b.Rounds, maxBranchRounds) {
 		b.turn(round)
-		processes, cpu := db.processes(), map[*system]float64{}
+		processes := db.processes()
+		cpu := map[*system]float64{}
 		for _, i := range rand.Perm(len(systems)) {
 			cpu[systems[i]] = cpuOfOperation(ctx, systems[i], processes, min(b.Duration, branchRoundLength))
 		}

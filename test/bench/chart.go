@@ -84,12 +84,15 @@ func (c chart) draw(r *results) string {
 		y := top + i*groupHeight
 		fmt.Fprintf(&svg, `<text x="12" y="%d" font-weight="bold">%s</text>`+"\n", y, g.title)
 		for _, b := range g.bars {
-			class, length, text := "concordat", 0, "not measured"
+			class := "concordat"
+			length := 0
+			text := "not measured"
 			if strings.Contains(b.system, "narayana") {
 				class = "other"
 			}
 			if v := value(g, b); !math.IsNaN(v) {
-				length, text = int(longestBar*v/highest), number(v)
+				length = int(longestBar * v / highest)
+				text = number(v)
 			}
 
 			y += rowHeight

@@ -42,7 +42,10 @@ func (s *testbed) startCluster(ctx context.Context, cfg localcluster.Config) *cl
 	ctx, cancel := context.WithTimeout(ctx, startTimeout+time.Duration(len(cfg.Databases))*time.Second)
 	defer cancel()
 	certs.CopyCA(localcluster.CredentialsIn(s.dir))
-	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.Binary, s.dir, nodes, s.insecure
+	cfg.Binary = s.Binary
+	cfg.Dir = s.dir
+	cfg.Nodes = nodes
+	cfg.Insecure = s.insecure
 	cfg.AgentsInNodes = s.agentsInNodes
 	c := &cluster{Cluster: must(localcluster.Start(ctx, cfg)), bed: s}
 	s.atEnd(c.Close)
@@ -50,7 +53,8 @@ func (s *testbed) startCluster(ctx context.Context, cfg localcluster.Config) *cl
 		c.others = append(c.others, p.Process)
 	}
 	for _, n := range c.Nodes {
-		c.nodes, c.clients = append(c.nodes, n.Process), append(c.clients, s.connectTo(n))
+		c.nodes = append(c.nodes, n.Process)
+		c.clients = append(c.clients, s.connectTo(n))
 	}
 	c.findLeader(ctx)
 	c.awaitReachable(ctx, cfg.Participants...)

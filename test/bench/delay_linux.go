@@ -16,7 +16,8 @@ import (
 // returned number of nanoseconds, until the process ends. Unlike netem, this works with every kernel.
 func delayLoopback(ctx context.Context) *atomic.Int64 {
 	check(skip.NeedsProgram("ip", "iproute2"))
-	tun, device := must(unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)), must(unix.NewIfreq("delay"))
+	tun := must(unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0))
+	device := must(unix.NewIfreq("delay"))
 	device.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
 	check(unix.IoctlIfreq(tun, unix.TUNSETIFF, device))
 	must(output(ctx, "/proc/sys/net/ipv4/conf", "sh", "-ec", `

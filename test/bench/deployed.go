@@ -17,7 +17,8 @@ import (
 // that a commit waits for: it makes each of them longer, and divides the rise of the latency by theirs.
 func deployed(ctx context.Context, b *bench) {
 	check(skip.NeedsProgram("strace", "strace"))
-	delay, db := delayLoopback(ctx), b.postgres()
+	delay := delayLoopback(ctx)
+	db := b.postgres()
 	c, dsns := b.newTestbed("deployed").startLedgers(ctx, db)
 	pools, own, services := c.interactive(db, dsns, c.keepLibrary())
 	systems := []*system{
@@ -89,7 +90,8 @@ func (b *bench) countSyncs(ctx context.Context, systems []*system, step time.Dur
 func (b *bench) startEcho() func(n int) time.Duration {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	defer listener.Close()
-	client, server := must(net.Dial("tcp", listener.Addr().String())), must(listener.Accept())
+	client := must(net.Dial("tcp", listener.Addr().String()))
+	server := must(listener.Accept())
 	b.atEnd(client.Close)
 	go func() { _, _ = io.Copy(server, server) }()
 	return func(n int) time.Duration {

@@ -44,12 +44,15 @@ func (s *testbed) startEtcd(ctx context.Context) *etcd {
 	}
 	e := &etcd{value: bytes.Repeat([]byte{'x'}, valueBytes)}
 	for i := range nodes {
-		name, peer, client := fmt.Sprintf("e%d", i+1), "http://"+free[i], "http://"+free[nodes+i]
+		name := fmt.Sprintf("e%d", i+1)
+		peer := "http://" + free[i]
+		client := "http://" + free[nodes+i]
 		p := s.start(name, "etcd",
 			"--name", name, "--data-dir", filepath.Join(s.dir, name), "--logger", "zap", "--log-level", "warn",
 			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 			"--listen-client-urls", client, "--advertise-client-urls", client, "--initial-cluster", strings.Join(all, ","))
-		e.members, e.conns = append(e.members, p), append(e.conns, nil)
+		e.members = append(e.members, p)
+		e.conns = append(e.conns, nil)
 		for range connections {
 			conn := must(grpc.NewClient(free[nodes+i], grpc.WithTransportCredentials(insecure.NewCredentials()),
 				grpc.WithConnectParams(grpc.ConnectParams{

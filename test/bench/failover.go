@@ -67,7 +67,8 @@ func (b *bench) kill(ctx context.Context, v victim, callers int, rate float64, a
 	l := startLoad(ctx, v.system, callers, rate)
 	defer l.stop()
 	sleep(ctx, 2*b.Warmup)
-	leader, killed := v.leader(), time.Now()
+	leader := v.leader()
+	killed := time.Now()
 	check(leader.Kill())
 	after(l, killed)
 	check(leader.Start())
@@ -112,13 +113,15 @@ func (b *bench) killInFlight(ctx context.Context, v victim) {
 // awaitCaughtUp waits until all nodes are within caughtUpLag entries of each other.
 func (c *cluster) awaitCaughtUp(ctx context.Context) {
 	until(ctx, "all nodes have caught up", func(ctx context.Context) (bool, error) {
-		low, high := ^uint64(0), uint64(0)
+		low := ^uint64(0)
+		high := uint64(0)
 		for i, n := range c.Nodes {
 			st, err := c.clients[i][0].Status(ctx, n.RPC)
 			if err != nil {
 				return false, err
 			}
-			low, high = min(low, st.GetAppliedIndex()), max(high, st.GetAppliedIndex())
+			low = min(low, st.GetAppliedIndex())
+			high = max(high, st.GetAppliedIndex())
 		}
 		return high-low <= caughtUpLag, nil
 	})

@@ -57,7 +57,8 @@ func openLoop(ctx context.Context, callers int, rate float64, do, overflow func(
 		default:
 			overflow(op)
 		}
-		op.number, op.due = op.number+1, op.due.Add(gap)
+		op.number++
+		op.due = op.due.Add(gap)
 		sleep(ctx, time.Until(op.due))
 	}
 

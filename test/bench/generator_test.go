@@ -32,7 +32,9 @@ func TestOpenLoopKeepsItsSchedule(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), total*gap-gap/2)
 		defer cancel()
 
-		start, done, overflowed := time.Now(), 0, 0
+		start := time.Now()
+		done := 0
+		overflowed := 0
 		stalled := func(op operation) {
 			<-ctx.Done()
 			if want := start.Add(time.Duration(done) * gap); op.number != uint64(done) || !op.due.Equal(want) {

@@ -64,7 +64,8 @@ func holds(ctx context.Context, b *bench) {
 			replicas = append(replicas, b.startOrderService(db, dsns[0]))
 		}
 		count := new(requestCount)
-		url, calls := b.startBalancer(slices.Clone(replicas[:l.replicas]), l.hashed, count), newServiceClient()
+		url := b.startBalancer(slices.Clone(replicas[:l.replicas]), l.hashed, count)
+		calls := newServiceClient()
 
 		s := c.system(name, nil, db.processes, nil)
 		s.do = func(ctx context.Context, _ int, number uint64) error {
@@ -79,7 +80,8 @@ func holds(ctx context.Context, b *bench) {
 			}, options...)
 			return err
 		}
-		rows, counts[name] = append(rows, row{s, holdCallers, false}), count
+		rows = append(rows, row{s, holdCallers, false})
+		counts[name] = count
 	}
 
 	for _, l := range balancings {
@@ -130,7 +132,8 @@ func (b *bench) startBalancer(replicas []string, hashed bool, count *requestCoun
 			if hashed {
 				choice = maphash.String(seed, r.In.Header.Get("Concordat-Run"))
 			}
-			r.Out.URL.Scheme, r.Out.URL.Host = "http", replicas[choice%uint64(len(replicas))]
+			r.Out.URL.Scheme = "http"
+			r.Out.URL.Host = replicas[choice%uint64(len(replicas))]
 		},
 	})
 	b.atEnd(func() error { balancer.Close(); return nil })

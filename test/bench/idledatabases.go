@@ -40,8 +40,10 @@ func idleDatabases(ctx context.Context, b *bench) {
 
 	cfg := localcluster.Config{Databases: map[string]localcluster.Database{}}
 	for i := range b.Databases {
-		name, db := fmt.Sprint("tenant-", i+1), must(server.NewDatabase(ctx))
-		cfg.Participants, cfg.Databases[name] = append(cfg.Participants, name), localcluster.Database{Kind: "postgres", DSN: server.DSN(db, db)}
+		name := fmt.Sprint("tenant-", i+1)
+		db := must(server.NewDatabase(ctx))
+		cfg.Participants = append(cfg.Participants, name)
+		cfg.Databases[name] = localcluster.Database{Kind: "postgres", DSN: server.DSN(db, db)}
 	}
 	bed := b.newTestbed(idleDatabasesName)
 	bed.agentsInNodes = true
@@ -61,7 +63,8 @@ func idleDatabases(ctx context.Context, b *bench) {
 	}
 	take := func() (now sample) {
 		check(observer.QueryRow(ctx, sqlIdleLoad).Scan(&now.statements, &now.connections, &now.writes))
-		now.at, now.usage = time.Now(), usageOf(s)
+		now.at = time.Now()
+		now.usage = usageOf(s)
 		return now
 	}
 

@@ -163,11 +163,13 @@ func (b *bench) measureOnce(ctx context.Context, s *system, condition string, ca
 	s.drain(ctx)
 	check(errors.Join(l.err, ctx.Err()))
 	var latencies []time.Duration
-	gap, last := time.Duration(0), from
+	gap := time.Duration(0)
+	last := from
 	for _, a := range l.answers {
 		if a.ended >= from && a.ended <= to {
 			latencies = append(latencies, a.ended-a.due)
-			gap, last = max(gap, a.ended-last), a.ended
+			gap = max(gap, a.ended-last)
+			last = a.ended
 		}
 	}
 	slices.Sort(latencies)

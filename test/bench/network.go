@@ -60,7 +60,8 @@ type networkLedgers struct {
 // network compares Concordat with Narayana while a round trip between any two processes takes 1 ms or 5 ms. The
 // loads are light, so that round trips and syncs decide rather than the processors.
 func network(ctx context.Context, b *bench) {
-	delay, roundTrip := delayLoopback(ctx), b.startEcho()
+	delay := delayLoopback(ctx)
+	roundTrip := b.startEcho()
 	l := b.startNetworkLedgers(ctx)
 	clients := l.startClients(ctx)
 	for _, client := range clients {
@@ -81,11 +82,15 @@ func network(ctx context.Context, b *bench) {
 }
 
 func (b *bench) startNetworkLedgers(ctx context.Context) *networkLedgers {
-	l, cfg := new(networkLedgers), localcluster.Config{Databases: map[string]localcluster.Database{}}
+	l := new(networkLedgers)
+	cfg := localcluster.Config{Databases: map[string]localcluster.Database{}}
 	for i := range networkDatabases {
 		db := b.postgres()
-		name, dsn := fmt.Sprint("ledger-", i+1), db.createLedger(ctx)
-		l.servers, l.dsns, l.pools = append(l.servers, db), append(l.dsns, dsn), append(l.pools, b.openPool(db, dsn))
+		name := fmt.Sprint("ledger-", i+1)
+		dsn := db.createLedger(ctx)
+		l.servers = append(l.servers, db)
+		l.dsns = append(l.dsns, dsn)
+		l.pools = append(l.pools, b.openPool(db, dsn))
 
 		cfg.Participants = append(cfg.Participants, name)
 		cfg.Databases[name] = localcluster.Database{Kind: db.agent, DSN: dsn}

@@ -110,7 +110,8 @@ func (r *results) within(names string) (own *results, complete bool) {
 	own = &results{Origins: map[string]string{}, Programs: r.Programs}
 	for _, f := range r.Figures {
 		if f.Tree == here && slices.ContainsFunc(experiments, func(e experiment) bool { return e.name == f.Experiment }) {
-			own.Figures, own.Origins[f.Experiment] = append(own.Figures, f), r.Origins[f.Experiment]
+			own.Figures = append(own.Figures, f)
+			own.Origins[f.Experiment] = r.Origins[f.Experiment]
 		}
 	}
 	return own, len(own.Origins) == len(experiments)

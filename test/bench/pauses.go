@@ -31,7 +31,8 @@ func pauses(ctx context.Context, b *bench) {
 	var pools [2]*sql.DB
 	for i, db := range servers {
 		dsn := db.createLedger(ctx)
-		cfg.Databases[ledgers[i]], pools[i] = localcluster.Database{Kind: db.agent, DSN: dsn}, must(sql.Open(db.driver, dsn))
+		cfg.Databases[ledgers[i]] = localcluster.Database{Kind: db.agent, DSN: dsn}
+		pools[i] = must(sql.Open(db.driver, dsn))
 		b.atEnd(pools[i].Close)
 		pools[i].SetMaxIdleConns(sessions)
 	}
@@ -75,7 +76,8 @@ func (c *cluster) mixedTransfers(servers [2]*server, pools [2]*sql.DB) *system {
 		return []*pb.Branch{{Participant: ledgers[0], Payload: servers[0].payload(0, number)}, {Participant: ledgers[1], Payload: servers[1].payload(1, number)}}
 	})
 
-	submit, client := s.do, c.library(c.Nodes...)
+	submit := s.do
+	client := c.library(c.Nodes...)
 	wrapped := [2]*sql.DB{concordat.WrapDB(pools[0]), concordat.WrapDB(pools[1])}
 	s.do = func(ctx context.Context, caller int, number uint64) error {
 		if number%2 == 0 {

@@ -132,7 +132,8 @@ func (r *results) write(path string) error {
 
 // describe fills in the origin of an experiment's figures.
 func (r *results) describe(ctx context.Context, experiment string, s settings) {
-	cpu, kernel := "an unknown processor", runtime.GOOS
+	cpu := "an unknown processor"
+	kernel := runtime.GOOS
 	info, _ := os.ReadFile("/proc/cpuinfo") // only shown
 	for line := range strings.Lines(string(info)) {
 		if name, value, _ := strings.Cut(line, ":"); strings.TrimSpace(name) == "model name" {
@@ -192,7 +193,8 @@ func (r *results) comparison() (table string) {
 		if f.Tree == here || f.Name == p50 && !strings.Contains(f.Condition, clients(1)) {
 			continue
 		}
-		base, now := r.valuesOf(f.Tree, f.System, f.Condition, f.Name), r.values(f.System, f.Condition, f.Name)
+		base := r.valuesOf(f.Tree, f.System, f.Condition, f.Name)
+		now := r.values(f.System, f.Condition, f.Name)
 		ratios := ratio(now, base)
 		low, high := confidence(ratios)
 		gain := median(ratios)
@@ -221,11 +223,14 @@ func (r *results) comparison() (table string) {
 // confidence returns an interval that holds the true median with a probability of at least 95 %, by the sign test:
 // of 9 values, from the second to the eighth. With fewer than 6 values there is no bound.
 func confidence(values []float64) (low, high float64) {
-	sorted, n := slices.Sorted(slices.Values(values)), len(values)
-	low, high = 0, math.Inf(1)
+	sorted := slices.Sorted(slices.Values(values))
+	n := len(values)
+	low = 0
+	high = math.Inf(1)
 	exactly := math.Pow(0.5, float64(n)) // the probability that k values lie below the median
 	for k, atMost := 0, exactly; atMost <= 0.025; k++ {
-		low, high = sorted[k], sorted[n-1-k]
+		low = sorted[k]
+		high = sorted[n-1-k]
 		exactly *= float64(n-k) / float64(k+1)
 		atMost += exactly
 	}

@@ -122,7 +122,8 @@ func (l *serializableLedgers) transfers(name string, rows int, options ...concor
 
 	s := l.cluster.system(name, nil, l.processes, nil)
 	s.do = func(ctx context.Context, _ int, _ uint64) error {
-		read, changed := [2]int{rand.N(rows), rand.N(rows)}, [2]int{rand.N(rows), rand.N(rows)}
+		read := [2]int{rand.N(rows), rand.N(rows)}
+		changed := [2]int{rand.N(rows), rand.N(rows)}
 		_, err := l.client.Transaction(ctx, func(ctx context.Context) error {
 			l.runs.Add(1)
 			return inOrder(func(i int) error { return l.readAndChange(ctx, i, read[i], changed[i]) })
@@ -208,7 +209,8 @@ func (l *serializableLedgers) checkPayments(ctx context.Context) {
 // measureRound adds the figures of one round to the results. The throughput and the gap are those
 // of the time d. The other figures include the transactions that end later, because those have waited and retried most.
 func (l *serializableLedgers) measureRound(ctx context.Context, s *system, condition string, d time.Duration) {
-	runsBefore, cpuBefore := l.runs.Load(), processorTime(s.others())
+	runsBefore := l.runs.Load()
+	cpuBefore := processorTime(s.others())
 	load := startLoad(ctx, s, serializableCallers, 0)
 	defer load.stop()
 
@@ -220,11 +222,14 @@ func (l *serializableLedgers) measureRound(ctx context.Context, s *system, condi
 
 	load.stop()
 	check(errors.Join(load.err, ctx.Err()))
-	runs, cpu := float64(l.runs.Load()-runsBefore), processorTime(s.others())-cpuBefore
+	runs := float64(l.runs.Load() - runsBefore)
+	cpu := processorTime(s.others()) - cpuBefore
 	s.drain(ctx)
 
 	var latencies []time.Duration
-	inTime, gap, previous := 0.0, time.Duration(0), time.Duration(0)
+	inTime := 0.0
+	gap := time.Duration(0)
+	previous := time.Duration(0)
 	for _, a := range load.answers {
 		latencies = append(latencies, a.ended-a.due)
 		if a.ended >= from && a.ended <= to {
@@ -267,7 +272,9 @@ func (r *results) serializableTable() (table string) {
 		typical := func(name string) string { return number(median(r.values(f.System, f.Condition, name))) }
 		worst := func(name string) string { return number(slices.Max(r.values(f.System, f.Condition, name))) }
 
-		group, rate, cpu := "**"+f.Condition+"** ", typical(commitRate), typical(branchCPU)
+		group := "**" + f.Condition + "** "
+		rate := typical(commitRate)
+		cpu := typical(branchCPU)
 		if f.System == validated {
 			group = ""
 			rate += fmt.Sprintf(" (%.2f)", median(r.toUnvalidated(f.Condition, commitRate)))

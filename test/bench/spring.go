@@ -183,7 +183,8 @@ func jdbcURL(dsn string) string {
 
 // killedApplication measures for how long the application's rows stay locked after a kill, with Concordat and with Narayana.
 func killedApplication(ctx context.Context, b *bench) {
-	spring, db := b.newSpring(ctx, sessions), b.postgres()
+	spring := b.newSpring(ctx, sessions)
+	db := b.postgres()
 
 	a := spring.startWithConcordat(ctx, db)
 	if locked := b.measureLocks(ctx, a); locked > 0 {

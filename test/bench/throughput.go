@@ -27,7 +27,8 @@ func submit(ctx context.Context, b *bench) {
 	}
 	hot := func(caller int, _ uint64) uint64 { return uint64(caller % hotKeys) }
 	branches := noopBranches(noopPair, payloadBytes)
-	grpc, http := c.system("concordat", c.atLeader, noops, branches), c.overHTTP("concordat-http", noops, branches)
+	grpc := c.system("concordat", c.atLeader, noops, branches)
+	http := c.overHTTP("concordat-http", noops, branches)
 	completed := c.system("concordat-completed", c.atLeader, noops, branches)
 	completed.wait = pb.Wait_COMPLETED
 	rows := []row{
@@ -52,7 +53,8 @@ func idle(ctx context.Context, b *bench) {
 	b.turn(0)
 	sleep(ctx, 2*b.Duration)
 	for round := range b.Rounds {
-		start, before := time.Now(), usageOf(s)
+		start := time.Now()
+		before := usageOf(s)
 		b.turn(round) // the other trees are idle too, so their turns count
 		sleep(ctx, b.Duration)
 		// A short round can fall between two heartbeats, and nothing can be compared with zero.

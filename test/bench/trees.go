@@ -101,10 +101,16 @@ func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r r
 		if e.isolated {
 			w.cmd = exec.CommandContext(ctx, "unshare", "--net", t.bench, workerRole)
 		}
-		w.Experiment, w.Tree, w.Binary, w.Source = e.name, t.name, t.concordat, t.source
-		w.Dir, w.Brief = filepath.Join(o.Dir, e.name+"-"+t.name), o.Brief || t.name != here
-		w.cmd.Stderr, w.cmd.Cancel = os.Stderr, func() error { return w.cmd.Process.Signal(syscall.SIGTERM) }
-		w.in, w.out = must(w.cmd.StdinPipe()), json.NewDecoder(must(w.cmd.StdoutPipe()))
+		w.Experiment = e.name
+		w.Tree = t.name
+		w.Binary = t.concordat
+		w.Source = t.source
+		w.Dir = filepath.Join(o.Dir, e.name+"-"+t.name)
+		w.Brief = o.Brief || t.name != here
+		w.cmd.Stderr = os.Stderr
+		w.cmd.Cancel = func() error { return w.cmd.Process.Signal(syscall.SIGTERM) }
+		w.in = must(w.cmd.StdinPipe())
+		w.out = json.NewDecoder(must(w.cmd.StdoutPipe()))
 		if err := w.cmd.Start(); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("%s of %s: %w", e.name, t.name, err))
 			continue
@@ -116,7 +122,9 @@ func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r r
 		for _, w := range slices.Concat(workers[first:], workers[:first]) {
 			var h handover
 			if json.NewEncoder(w.in).Encode(w.settings) == nil && w.out.Decode(&h) == nil {
-				round, r.Figures, r.Programs = h.Round, append(r.Figures, h.Results.Figures...), append(r.Programs, h.Results.Programs...)
+				round = h.Round
+				r.Figures = append(r.Figures, h.Results.Figures...)
+				r.Programs = append(r.Programs, h.Results.Programs...)
 				continue
 			}
 			workers = slices.DeleteFunc(workers, func(other *worker) bool { return other == w })

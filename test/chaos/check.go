@@ -81,7 +81,8 @@ func (c *testbed) pendingWork(ctx context.Context) error {
 
 // completeRecord resolves all unknown outcomes, reads all lists and returns the record of the run.
 func (c *testbed) completeRecord() *load.Record {
-	record, ctx := c.replay("*"), cluster.Within(c.T, cluster.Patience)
+	record := c.replay("*")
+	ctx := cluster.Within(c.T, cluster.Patience)
 	for _, t := range record.Unknown() {
 		c.runner.Resolve(ctx, t.Call)
 	}
@@ -158,7 +159,8 @@ func (c *testbed) checkHistories(record *load.Record) {
 	for _, a := range history.CheckLists(lists).Anomalies {
 		c.problem("%s", a)
 	}
-	registers, states := history.CheckRegisters(record.Registers(), searchTimeout), history.CheckStates(record.StateOps(), searchTimeout)
+	registers := history.CheckRegisters(record.Registers(), searchTimeout)
+	states := history.CheckStates(record.StateOps(), searchTimeout)
 	for _, text := range slices.Concat(record.Contradictions(), registers.Illegal, registers.TimedOut, states.Illegal, states.TimedOut) {
 		c.problem("%.4000s", text)
 	}
@@ -207,7 +209,8 @@ func (c *testbed) checkMoney(record *load.Record) {
 
 // checkOutcomes checks that enough transactions have committed for a meaningful run.
 func (c *testbed) checkOutcomes(record *load.Record) {
-	total, outcomes := 0, map[string]int{} // by outcome and first word of the reason
+	total := 0
+	outcomes := map[string]int{} // by outcome and first word of the reason
 	for _, t := range record.Txns {
 		if a := t.Definite(); !t.Kind.Plain() {
 			reason, _, _ := strings.Cut(a.Reason, " ")

@@ -187,7 +187,8 @@ func transfer(c *testbed, f *fault) {
 		_, err := c.Client.TransferLeadership(ctx, "")
 		return err
 	})
-	f.observe, f.heal = c.replaced(f.target), func() {}
+	f.observe = c.replaced(f.target)
+	f.heal = func() {}
 }
 
 // cut returns a fault that drops packets between the target and the processes of role from.
@@ -197,7 +198,8 @@ func cut(from role, directions ...sandbox.Direction) func(*testbed, *fault) {
 		others := []string{""} // all hosts
 		switch from {
 		case node: // isolates the leader, so expect an election
-			others, f.observe = nodesExcept(f.target), c.replaced(f.target)
+			others = nodesExcept(f.target)
+			f.observe = c.replaced(f.target)
 		case leader:
 			others = []string{c.awaitLeader()}
 		}
@@ -285,7 +287,8 @@ const maxNthSync = 6
 func breakSync(how string) func(*testbed, *fault) {
 	return func(c *testbed, f *fault) {
 		c.expectExit(f.target)
-		p, nth := c.process(f.target), 1+f.random.IntN(maxNthSync)
+		p := c.process(f.target)
+		nth := 1 + f.random.IntN(maxNthSync)
 		trace, err := sandbox.TraceSyncs(p, fmt.Sprintf(how, nth))
 		must(c.T, err)
 		f.observe = func() string {

@@ -47,7 +47,8 @@ func removeNode(c *testbed, f *fault) {
 func grow(c *testbed, f *fault) {
 	var added []*localcluster.Process
 	for i := len(nodes) + 1; i <= len(nodes)+2; i++ {
-		id, at := fmt.Sprint("n", i), func(port int) string { return fmt.Sprint(c.network.Host(f.target), ":", port+i) }
+		id := fmt.Sprint("n", i)
+		at := func(port int) string { return fmt.Sprint(c.network.Host(f.target), ":", port+i) }
 		peers := id + "=" + at(7100)
 		for _, n := range c.Nodes {
 			peers += "," + n.ID + "=" + n.Raft

@@ -65,7 +65,8 @@ func newStep(random *rand.Rand, k kind, kinds []kind) step {
 // run injects rounds of faults for duration. A round has every kind once, in an order that the seed determines.
 // If duration is 0, there is one round, without pauses.
 func (c *testbed) run(kinds []kind, duration time.Duration) {
-	began, random := time.Now(), rand.New(rand.NewPCG(c.seed, 3))
+	began := time.Now()
+	random := rand.New(rand.NewPCG(c.seed, 3))
 	over := func() bool { return c.T.Failed() || duration > 0 && time.Since(began) > duration }
 	inject := func(k kind) {
 		st := newStep(random, k, kinds)
@@ -112,8 +113,10 @@ func (c *testbed) runStep(st step) {
 	var active []*fault
 	for _, k := range st.kinds {
 		f := &fault{kind: k, random: st.random, targets: c.choose(k.on, st.random)}
-		f.target, f.at = strings.Join(f.targets, " "), load.Now()
-		c.faults, active = append(c.faults, f), append(active, f)
+		f.target = strings.Join(f.targets, " ")
+		f.at = load.Now()
+		c.faults = append(c.faults, f)
+		active = append(active, f)
 		k.inject(c, f)
 	}
 	_ = c.poll(st.hold+effectTimeout, func(context.Context) (err error) { // run repeats a kind without an effect

@@ -77,7 +77,8 @@ func recordData(t *testing.T) []byte {
 	seats := &seatService{}
 	cfg := config(t, seats)
 	// A later run dials these addresses until it has learned the new ones, and must not meet another test there.
-	network, hosts := cluster.Network(t), []string{"n1", "n2", "n3", "payments", "seats"}
+	network := cluster.Network(t)
+	hosts := []string{"n1", "n2", "n3", "payments", "seats"}
 	cfg.Host = func(child string) string { return fmt.Sprint(network, 1+slices.Index(hosts, child)) }
 	c := cluster.Start(t, cfg)
 

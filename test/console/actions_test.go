@@ -20,10 +20,12 @@ func TestActions(t *testing.T) {
 	t.Parallel()
 	f := start(t, localcluster.Config{})
 	f.leaveInDoubt("stuck")
-	viewer, operator := f.openNode(f.Follower(), "viewer/bob"), f.openNode(f.Follower(), "operator/ann")
+	viewer := f.openNode(f.Follower(), "viewer/bob")
+	operator := f.openNode(f.Follower(), "operator/ann")
 	act := func(view, action, method string) {
 		t.Helper()
-		button, reason := "[name="+action+"]", action+" in "+view+" ✓"
+		button := "[name=" + action + "]"
+		reason := action + " in " + view + " ✓"
 		viewer.visit(view)
 		viewer.until(`document.querySelector(%q).disabled`, button)
 		viewer.until(`(document.querySelector(%q).onclick(), true)`, button) // as with the developer tools

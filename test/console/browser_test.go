@@ -91,7 +91,8 @@ func (p *page) onEvent(event any) {
 func (p *page) takeErrors() (errors []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	errors, p.errors = p.errors, nil
+	errors = p.errors
+	p.errors = nil
 	return errors
 }
 

@@ -145,13 +145,15 @@ func (c *checker) event(call *systemCall) (event, bool) {
 
 // message classifies a call on a TCP connection between ports.
 func (c *checker) message(e event, ports []string) (event, bool) {
-	grpc, raft := c.grpc[ports[0]] || c.grpc[ports[1]], c.raft[ports[0]] || c.raft[ports[1]]
+	grpc := c.grpc[ports[0]] || c.grpc[ports[1]]
+	raft := c.raft[ports[0]] || c.raft[ports[1]]
 	if !grpc && !raft || e.call.result <= 0 {
 		return e, false
 	}
 	data := strings.Join(e.call.texts, "")
 	e.outbound = slices.Contains([]string{"write", "writev", "sendto", "sendmsg"}, e.call.name)
-	e.begins, e.ends = true, true
+	e.begins = true
+	e.ends = true
 	switch {
 	case grpc:
 		e.begins, e.ends = parts([]byte(strings.TrimPrefix(data, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")))
@@ -159,7 +161,8 @@ func (c *checker) message(e event, ports []string) (event, bool) {
 		e.ends = false
 	case strings.HasPrefix(data, `{"node":`) && !e.outbound:
 		// Body of a handshake frame. The goroutine may switch threads before it reaches the point.
-		e.hello, e.ends = true, false
+		e.hello = true
+		e.ends = false
 	}
 	return e, true
 }
@@ -171,7 +174,8 @@ func parts(p []byte) (part, end bool) {
 		const data, headers, endStream = 0, 1, 1
 		ends := p[4]&endStream != 0
 		if kind := p[3]; kind == data || kind == headers && ends { // headers alone are not a message yet
-			part, end = true, end || ends
+			part = true
+			end = end || ends
 		}
 		p = p[min(len(p), 9+size):]
 	}

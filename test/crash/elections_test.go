@@ -77,7 +77,8 @@ func (h *harness) transferLeadership(c testCase, takesPart bool) []*tx {
 // handshake restarts a node to force new handshakes.
 func (h *harness) handshake(c testCase) []*tx {
 	h.T.Helper()
-	leader, dials := h.MustLead(), c.at("dialer.")
+	leader := h.MustLead()
+	dials := c.at("dialer.")
 	other := h.others(leader)[0]
 	h.Kill(other.Process)
 	switch {

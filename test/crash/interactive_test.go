@@ -58,7 +58,8 @@ func startInteractiveHarness(t *testing.T) *harness {
 	t.Cleanup(func() { must(server.Close()) })
 	name, err := server.NewDatabase(t.Context())
 	must(err)
-	db, dsn := &database{asAgent: map[string]*rpc.Conn{}}, server.DSN(name, name)
+	db := &database{asAgent: map[string]*rpc.Conn{}}
+	dsn := server.DSN(name, name)
 	db.pool, err = pgxpool.New(t.Context(), dsn+"?default_query_exec_mode=simple_protocol")
 	must(err)
 	t.Cleanup(db.pool.Close)
@@ -93,7 +94,8 @@ func startInteractiveHarness(t *testing.T) *harness {
 // runInteractiveCase crashes a process at a point of interactive transactions, and audits the result.
 func (h *harness) runInteractiveCase(c testCase) {
 	h.T.Helper()
-	victim, step := h.db.agent, h.runs
+	victim := h.db.agent
+	step := h.runs
 	if c.role != "agent" {
 		victim = h.victim(c.role)
 	}
@@ -134,7 +136,9 @@ func (h *harness) runs() []*tx {
 // prepare prepares a branch that inserts the id of x, and adds its receipt to the request.
 func (db *database) prepare(ctx context.Context, x *tx) error {
 	return db.pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
-		x.req.Run, x.req.Since, x.req.Receipts = "run00001", &db.since, make([]string, 1)
+		x.req.Run = "run00001"
+		x.req.Since = &db.since
+		x.req.Receipts = make([]string, 1)
 		_, err := conn.Exec(ctx, "BEGIN; CALL concordat.begin_branch($1, $2, $2, false, NULL, 1); INSERT INTO done VALUES ($3)",
 			x.req.GetId()+":"+x.req.GetRun(), receipt.MaxTimeout.Milliseconds(), x.req.GetId())
 		if err := errors.Join(err, conn.QueryRow(ctx, "SELECT concordat.name_branch(false)").Scan(&x.req.Receipts[0])); err != nil {
@@ -161,7 +165,8 @@ func (h *harness) endRun(x *tx) {
 	switch x.kind {
 	case "released":
 		r, err := pb.NewCoordinatorClient(x.via).Release(ctx, &pb.ReleaseRequest{Id: x.req.GetId(), Run: x.req.GetRun(), Since: x.req.Since, Receipts: x.req.GetReceipts()})
-		x.outcome, x.err = r.GetOutcome(), err
+		x.outcome = r.GetOutcome()
+		x.err = err
 	case "orphan": // the agent would ask only one node, and only after the timeout
 		b, _ := receipt.ParseBranch(branchOf(x))
 		r, err := pb.NewCoordinatorClient(x.via).ApplicationOutcomes(ctx, &pb.ApplicationOutcomesRequest{Participant: ledger, Epoch: b.Epoch, TimedOut: []string{b.Name}})

@@ -157,7 +157,8 @@ func (h *harness) runCase(c testCase) []*tx {
 // backlog leaves a decision undelivered to a new leader, which is victim if that is a node, and then runs the workload.
 func (h *harness) backlog(victim *localcluster.Process) []*tx {
 	h.round++
-	x, paused := h.transaction("abort", "", ""), h.Participants[payments]
+	x := h.transaction("abort", "", "")
+	paused := h.Participants[payments]
 	x.req.Timeout = durationpb.New(fsm.MinTimeout)
 	if err := paused.Pause(); err != nil {
 		h.T.Error(err)

@@ -120,7 +120,8 @@ func (h *harness) newestSnapshot(node string) (newest uint64) {
 func (h *harness) newParticipant(c testCase) []*tx {
 	h.T.Helper()
 	h.spares++
-	name, restored := fmt.Sprintf("spare-%d", h.spares), c.at("participant.incarnation.")
+	name := fmt.Sprintf("spare-%d", h.spares)
+	restored := c.at("participant.incarnation.")
 	port, reservation, err := localcluster.ReservePort()
 	if err != nil {
 		h.T.Fatal(err)

@@ -131,7 +131,8 @@ func (tr *tracer) parse(line string) (c systemCall, ok bool) {
 		}
 		return text
 	}
-	c.name, c.args = name, rest[:end]
+	c.name = name
+	c.args = rest[:end]
 	c.result, _ = strconv.ParseInt(m[1], 10, 64)
 	if fd := descriptor.FindStringSubmatch(c.args); fd != nil {
 		c.file = plain(fd[1])

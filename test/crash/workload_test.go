@@ -120,7 +120,8 @@ func (h *harness) recordOutcome(x *tx, r *pb.TransactionResponse) {
 	if x.outcome != pb.Outcome_OUTCOME_UNSPECIFIED && x.outcome != r.GetOutcome() {
 		h.T.Errorf("the outcome of %s changed from %v to %v", x.req.GetId(), x.outcome, r.GetOutcome())
 	}
-	x.outcome, x.reason = r.GetOutcome(), r.GetReason()
+	x.outcome = r.GetOutcome()
+	x.reason = r.GetReason()
 }
 
 // audit checks that the participants' data match the outcomes that clients received, and that no branch or lock
@@ -151,7 +152,8 @@ func (h *harness) audit(txs []*tx, nodesOnly bool) {
 	}
 	h.Settled(cluster.Patience)
 	for _, name := range []string{seats, payments} {
-		marks, counted := h.Scan(name, "t/"), 0
+		marks := h.Scan(name, "t/")
+		counted := 0
 		for key := range marks {
 			if strings.HasSuffix(key, "-one") || strings.HasSuffix(key, "-other") {
 				counted++

@@ -44,7 +44,9 @@ type contents struct {
 // compare checks each participant's changes since the start of the load against the reported outcomes.
 func (l *load) compare() {
 	for kind, before := range l.before {
-		t, found, want := l.w.T, l.w.contents(kind), contents{map[int]int{}, map[string]bool{}}
+		t := l.w.T
+		found := l.w.contents(kind)
+		want := contents{map[int]int{}, map[string]bool{}}
 		for mark, list := range l.postings {
 			for _, p := range list {
 				if p.kind == kind && l.outcomes[mark] == pb.Outcome_COMMIT {

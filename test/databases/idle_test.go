@@ -19,7 +19,8 @@ const (
 // traffic returns the requests that all nodes have sent to a database so far, and the connections that are open.
 func (h *hosting) traffic(kind string) (requests, connections int64) {
 	for _, links := range h.links {
-		requests, connections = requests+links[kind].requests.Load(), connections+links[kind].open.Load()
+		requests = requests + links[kind].requests.Load()
+		connections = connections + links[kind].open.Load()
 	}
 	return requests, connections
 }
@@ -38,7 +39,9 @@ func (h *hosting) awaitIdle() {
 	h.T.Helper()
 	const period = 6 * time.Second // longer than that of any loop
 	eventually.NoError(h.T, func() error {
-		start, writes, before := time.Now(), h.writes(), map[string]int64{}
+		start := time.Now()
+		writes := h.writes()
+		before := map[string]int64{}
 		for _, kind := range databases {
 			before[kind], _ = h.traffic(kind)
 		}
@@ -101,7 +104,8 @@ func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
 
 	// An outage costs each node one warning a minute for each database.
 	const warning = "[WARN]"
-	n, start := h.Nodes[0], time.Now()
+	n := h.Nodes[0]
+	start := time.Now()
 	before := strings.Count(n.Tail(1<<30), warning)
 	h.setLinks(linkReset, h.Nodes...)
 	for _, kind := range databases {

@@ -27,9 +27,11 @@ type victim struct {
 
 // serverOf returns the server of a database as a victim.
 func serverOf(kind string) *victim {
-	kill, restart := postgres.Kill, postgres.Restart
+	kill := postgres.Kill
+	restart := postgres.Restart
 	if kind == maria {
-		kill, restart = mariaDB.Kill, mariaDB.Restart
+		kill = mariaDB.Kill
+		restart = mariaDB.Restart
 	}
 	return &victim{name: "server of " + kind, databases: []string{kind}, kill: kill, restart: func() error { return restart(context.Background()) }}
 }
@@ -76,7 +78,8 @@ func TestKilled(t *testing.T) {
 	victims := w.victims()
 	for range *rounds {
 		for _, v := range victims {
-			commits, runs := l.commits.Load(), l.runs.Load()
+			commits := l.commits.Load()
+			runs := l.runs.Load()
 			eventually.True(t, "the load commits, before the kill of the "+v.name, func() bool {
 				return l.commits.Load() >= commits+8 && l.runs.Load() >= runs+2
 			})

@@ -41,10 +41,12 @@ func TestSettledByHand(t *testing.T) {
 
 			// MariaDB does not record who ended a branch. If the agent's periodic cleanup raises the floor between the
 			// decision and the Commit, it can only report a hazard. TestManualRollback in participant/mysql tests both orders.
-			heuristic, settled := pb.Heuristic_HEURISTIC_MIXED, tc.settled
+			heuristic := pb.Heuristic_HEURISTIC_MIXED
+			settled := tc.settled
 			leavesNoEvidence := tc.kind == maria && tc.settled == pb.Settled_HEURISTIC_ROLLBACK
 			if leavesNoEvidence && r.GetHeuristic() == pb.Heuristic_HEURISTIC_MAYBE_MIXED {
-				heuristic, settled = pb.Heuristic_HEURISTIC_MAYBE_MIXED, pb.Settled_HEURISTIC_HAZARD
+				heuristic = pb.Heuristic_HEURISTIC_MAYBE_MIXED
+				settled = pb.Settled_HEURISTIC_HAZARD
 			}
 
 			if r.GetHeuristic() != heuristic || !r.GetNeedsOperator() {

@@ -511,7 +511,8 @@ func TestNodesOfARestoredCopy(t *testing.T) {
 
 // Nodes that list another cluster's databases by mistake write nothing there, before or after their bootstrap.
 func TestNodesRefuseDatabasesOfAnotherCluster(t *testing.T) {
-	owner, stranger := startHosting(t), planNodes(t)
+	owner := startHosting(t)
+	stranger := planNodes(t)
 	owner.commitBothKinds()
 	for _, n := range stranger.Nodes {
 		stranger.list(n, stranger.entry(n, pg)+"other-"+stranger.entry(n, pg)+"other-"+stranger.entry(n, maria))

@@ -68,12 +68,18 @@ func planSlowSystem(t *testing.T, kind string, cfg slowConfig) *slowSystem {
 	if kind == pg {
 		p, err := dbserver.StartPostgres(map[string]string{"max_connections": "300", "fsync": "off"})
 		must(t, err)
-		server, s.server, s.limit, key = p, &p.Server, agent.MinPostgresConnections, "postgres"
+		server = p
+		s.server = &p.Server
+		s.limit = agent.MinPostgresConnections
+		key = "postgres"
 		dsnOf = func(name string) string { return p.DSN(name, name) }
 	} else {
 		m, err := either(dbserver.StartMariaDB, dbserver.StartMySQL)(t.Context())
 		must(t, err)
-		server, s.server, s.limit, key = m, &m.Server, agent.MinMySQLConnections, "mysql"
+		server = m
+		s.server = &m.Server
+		s.limit = agent.MinMySQLConnections
+		key = "mysql"
 		dsnOf = func(name string) string { return m.DSN(name, m.Password(), name) }
 	}
 	t.Cleanup(func() { _ = s.server.Close() })
@@ -125,7 +131,8 @@ func (s *slowSystem) watch(what string, limit int64, queries map[string]string) 
 	watching.Go(func() {
 		for retry.Sleep(ctx, 200*time.Millisecond) == nil {
 			if n, err := s.app.number(ctx, queries[s.kind]); err == nil { // it fails during a restart
-				most, samples = max(most, n), samples+1
+				most = max(most, n)
+				samples++
 			}
 		}
 	})
@@ -143,7 +150,8 @@ func (s *slowSystem) watch(what string, limit int64, queries map[string]string) 
 // awaitCommits tries until a submitted and an interactive transaction have committed, and the agents have completed them.
 func (s *slowSystem) awaitCommits() {
 	s.T.Helper()
-	start, ctx := time.Now(), cluster.Within(s.T, slowPatience)
+	start := time.Now()
+	ctx := cluster.Within(s.T, slowPatience)
 	for _, prepare := range []func(context.Context, string) (*pb.SubmitRequest, error){s.submitted, s.interactive} {
 		var err error
 		for range retry.Tries(ctx, 500*time.Millisecond, 500*time.Millisecond) {

@@ -70,7 +70,8 @@ func (win window) reach(w *fixture, id string, branches []*pb.Branch) (s *submis
 	if win.blocks == nil {
 		return s, release, nothing
 	}
-	t, blocks := w.T, win.blocks(w.T, id)
+	t := w.T
+	blocks := win.blocks(w.T, id)
 	open = func() {
 		for _, b := range blocks {
 			b.open(t)
@@ -185,7 +186,8 @@ func (l *load) entries(id string, account int) (branches []*pb.Branch) {
 func (l *load) outcomeOf(id string, s *submission) pb.Outcome {
 	l.w.T.Helper()
 	<-s.done
-	r, err := s.r, s.err
+	r := s.r
+	err := s.err
 	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
 		r, err = l.resolveUnknown(u)
 	}

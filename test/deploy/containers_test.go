@@ -28,7 +28,8 @@ func readDockerfile(t *testing.T) (build, image stage) {
 	t.Helper()
 	for _, m := range instruction.FindAllStringSubmatch(readFile(t, "deploy/docker/Dockerfile"), -1) {
 		if m[1] == "FROM" {
-			build, image = image, stage{}
+			build = image
+			image = stage{}
 		}
 		var words []string
 		if json.Unmarshal([]byte(m[2]), &words) != nil {
@@ -62,7 +63,9 @@ func TestImage(t *testing.T) {
 	if !goversion.IsValid("go"+version) || goversion.Compare("go"+version, "go"+need) < 0 {
 		t.Errorf("built with Go %q, but go.mod needs %s", version, need)
 	}
-	made, program, entry := fmt.Sprint(build["RUN"]), "", image["ENTRYPOINT"][0]
+	made := fmt.Sprint(build["RUN"])
+	program := ""
+	entry := image["ENTRYPOINT"][0]
 	for _, words := range image["COPY"] {
 		source, to := words[len(words)-2], words[len(words)-1]
 		if words[0] != "--from=build" || !strings.Contains(made, source) {
@@ -131,7 +134,9 @@ func TestCompose(t *testing.T) {
 	t.Parallel()
 	f := readCompose(t)
 	_, image := readDockerfile(t)
-	published, mounted, builder := set{}, set{}, ""
+	published := set{}
+	mounted := set{}
+	builder := ""
 	for name, s := range f.Services {
 		if s.Build.Context != "" {
 			builder = name + builder
@@ -204,12 +209,15 @@ func TestCompose(t *testing.T) {
 // in prometheus.yml.
 func TestComposeRunsACluster(t *testing.T) {
 	t.Parallel()
-	f, h, data := readCompose(t), newHosts(t), t.TempDir()
+	f := readCompose(t)
+	h := newHosts(t)
+	data := t.TempDir()
 	names := slices.Sorted(maps.Keys(f.Services))
 	localize := func(name string, words ...string) []string {
 		return h.localize(name, data, []string{"n1", "n2", "n3"}, words)
 	}
-	dir, env := setUp(t, readFile(t, composeDir+"/compose.yaml")), map[string][]string{}
+	dir := setUp(t, readFile(t, composeDir+"/compose.yaml"))
+	env := map[string][]string{}
 	servers := startDatabases(t)
 	var nodes []string
 	for _, name := range names {

@@ -61,7 +61,8 @@ func (d *dashboard) lint(l *linter, expr, legend string) set {
 
 // checkDashboard checks that panels, annotations and variables use existing metrics according to their types.
 func checkDashboard(t *testing.T, c catalog) {
-	d, l := readDashboard(t), newLinter(c)
+	d := readDashboard(t)
+	l := newLinter(c)
 	readRules(t, l)
 	l.drain() // checkRules reports them
 	expressions := 0
@@ -125,7 +126,8 @@ func unitOf(expr string, names []string) string {
 
 // Panels have unique ids, fit in 24 columns and do not overlap.
 func TestDashboardLayout(t *testing.T) {
-	ids, taken := map[int]bool{}, map[[2]int]string{}
+	ids := map[int]bool{}
+	taken := map[[2]int]string{}
 	for _, p := range readDashboard(t).Panels {
 		g := p.GridPos
 		if ids[p.ID] || p.Title == "" || g.X < 0 || g.W < 1 || g.H < 1 || g.X+g.W > 24 {
@@ -153,7 +155,8 @@ func TestGrafanaProvisioning(t *testing.T) {
 		}
 	}
 	f := readCompose(t)
-	grafana, path := f.Services["grafana"], regexp.MustCompile(`path: (\S+)`).FindStringSubmatch(boards)
+	grafana := f.Services["grafana"]
+	path := regexp.MustCompile(`path: (\S+)`).FindStringSubmatch(boards)
 	if path == nil || !slices.Contains(grafana.Volumes, "../grafana/concordat.json:"+path[1]+"/concordat.json:ro") ||
 		grafana.Environment["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"] != path[1]+"/concordat.json" || !strings.HasSuffix(fmt.Sprint(f.Services["prometheus"].Ports), ":9090]") {
 		t.Errorf("the dashboard is not at %v in %v, or Prometheus is not on port 9090", path, grafana.Volumes)

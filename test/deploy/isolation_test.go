@@ -111,7 +111,9 @@ func isolate() error {
 
 	tests := exec.Command("bash", append([]string{"-ec", enterScript, "enter", "bash", "-ec", initScript, "init"}, os.Args...)...)
 	tests.Env = append(os.Environ(), isolatedVariable+"=1", "CGROUPS="+strings.Join(groups, " "))
-	tests.Stdout, tests.Stderr, tests.SysProcAttr = os.Stdout, os.Stderr, &syscall.SysProcAttr{}
+	tests.Stdout = os.Stdout
+	tests.Stderr = os.Stderr
+	tests.SysProcAttr = &syscall.SysProcAttr{}
 	localcluster.KillWithParent(tests.SysProcAttr)
 	return tests.Run()
 }

@@ -228,7 +228,8 @@ func TestChart(t *testing.T) {
 
 // checkAvailability checks that pods have stable names and keep their data, and that evictions leave a majority.
 func (k *kubernetes) checkAvailability(set object) {
-	t, pod := k.t, set.Spec.Template.Spec
+	t := k.t
+	pod := set.Spec.Template.Spec
 	if s := k.get("service", set.Spec.ServiceName).Spec; s.ClusterIP != "None" || !s.PublishNotReadyAddresses || pod.TerminationGracePeriodSeconds < 15 {
 		t.Errorf("%+v at %+v", set, s)
 	}
@@ -303,7 +304,8 @@ func (k *kubernetes) checkTLSSecrets() {
 
 	// It is another process than the running concordat-1, so it gets a machine of its own, from which it reaches no peer.
 	const host = "concordat-1.elsewhere"
-	pod, running := k.get("statefulset", "concordat").Spec.Template.Spec, k.nodes
+	pod := k.get("statefulset", "concordat").Spec.Template.Spec
+	running := k.nodes
 	k.nodes = nil
 	args, env := k.prepare(host, pod)
 	k.nodes = running

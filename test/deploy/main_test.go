@@ -147,7 +147,8 @@ func shell(t *testing.T, dir, commands string, env ...string) string {
 
 func tryShell(t *testing.T, dir, commands string, env ...string) (string, error) {
 	cmd := exec.CommandContext(t.Context(), "bash", "-ec", commands)
-	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), []string{"CONCORDAT_CREDENTIALS=", "PATH=" + cluster.Program("") + ":" + os.Getenv("PATH")}, env)
+	cmd.Dir = dir
+	cmd.Env = slices.Concat(os.Environ(), []string{"CONCORDAT_CREDENTIALS=", "PATH=" + cluster.Program("") + ":" + os.Getenv("PATH")}, env)
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("%s: %w\n%s", commands, err, out)

@@ -251,7 +251,8 @@ func runScenario(t *testing.T) catalog {
 	}
 	cluster.Contend(t, fx.Nodes, 40, 0, branchesAt(`{"op":"add","key":"hot","delta":1}`, "seats", "payments")...) // some wait for its lock
 	fx.checkKinds(bankDSN)
-	profiles, leader := fx.participants["profiles"], fx.MustLead().Process
+	profiles := fx.participants["profiles"]
+	leader := fx.MustLead().Process
 	fx.Kill(profiles)
 	fx.submit(2*time.Second, pb.Outcome_ABORT, branchesAt(add, "seats", "profiles")...)
 	eventually.True(fx.T, "the leader reports profiles as unreachable", func() bool {
@@ -357,7 +358,8 @@ func scrape(server string, config *tls.Config) (families, error) {
 		return nil, err
 	}
 	defer resp.Body.Close()
-	found, decoder := families{}, expfmt.NewDecoder(resp.Body, expfmt.ResponseFormat(resp.Header))
+	found := families{}
+	decoder := expfmt.NewDecoder(resp.Body, expfmt.ResponseFormat(resp.Header))
 	for {
 		f := &dto.MetricFamily{}
 		if err := decoder.Decode(f); errors.Is(err, io.EOF) {
@@ -400,7 +402,8 @@ func (all snapshot) sum(name string, labels ...string) (sum float64) {
 // scrapeAll adds the metrics of every reachable process, with its target labels from prometheus.yml.
 func (fx *fixture) scrapeAll(metrics catalog) {
 	fx.T.Helper()
-	cfg, all := readPrometheus(fx.T), fx.scrapes()
+	cfg := readPrometheus(fx.T)
+	all := fx.scrapes()
 	for name, found := range all {
 		if fx.participants[name] != nil { // prometheus.yml has one participant, as an example
 			name = stores[0]

@@ -46,7 +46,8 @@ func (c *scrapeConfig) target(name string) (job string, labels map[string]string
 		for _, static := range s.Static {
 			if static.Labels["node"] == name || static.Labels["participant"] == name {
 				labels = maps.Clone(static.Labels)
-				labels["job"], labels["instance"] = s.Job, name
+				labels["job"] = s.Job
+				labels["instance"] = name
 				return s.Job, labels
 			}
 		}
@@ -111,7 +112,9 @@ var (
 // annotations that mention only valid commands.
 func checkRules(t *testing.T, c catalog) {
 	l := newLinter(c)
-	seen, alerts, commands := set{}, 0, 0
+	seen := set{}
+	alerts := 0
+	commands := 0
 	for _, x := range readRules(t, l) {
 		name := x.Record + x.Alert
 		if seen[name] || (x.Record == "") == (x.Alert == "") {

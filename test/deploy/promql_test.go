@@ -28,7 +28,8 @@ func (l *linter) errorf(format string, args ...any) {
 
 // drain returns the problems found so far and clears them.
 func (l *linter) drain() (problems []string) {
-	problems, l.problems = l.problems, nil
+	problems = l.problems
+	l.problems = nil
 	return problems
 }
 
@@ -91,7 +92,8 @@ func (l *linter) labels(e parser.Expr, function string) set {
 }
 
 func (l *linter) call(e *parser.Call) set {
-	labels, name := set{}, e.Func.Name
+	labels := set{}
+	name := e.Func.Name
 	if !counterFuncs[name] && !gaugeFuncs[name] && !otherFuncs[name] {
 		l.errorf("unsupported function %s", name)
 	}
@@ -110,7 +112,9 @@ func (l *linter) call(e *parser.Call) set {
 }
 
 func (l *linter) binary(e *parser.BinaryExpr, function string) set {
-	left, right, m := l.labels(e.LHS, function), l.labels(e.RHS, function), e.VectorMatching
+	left := l.labels(e.LHS, function)
+	right := l.labels(e.RHS, function)
+	m := e.VectorMatching
 	if m == nil { // a number on one side
 		maps.Copy(left, right)
 		return left
@@ -142,13 +146,15 @@ func (l *linter) selector(e *parser.VectorSelector, function string) set {
 		}
 		return maps.Clone(labels)
 	}
-	m, kind := l.metrics[e.Name], ""
+	m := l.metrics[e.Name]
+	kind := ""
 	if m != nil {
 		kind = m.kind
 	}
 	for _, part := range []string{"_bucket", "_sum", "_count"} { // a histogram has no samples of its own name
 		if h := l.metrics[strings.TrimSuffix(e.Name, part)]; m == nil && h != nil && (h.kind == "histogram" || h.kind == "summary" && part != "_bucket") {
-			m, kind = h, "counter"
+			m = h
+			kind = "counter"
 		}
 	}
 	switch {

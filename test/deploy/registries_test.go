@@ -49,7 +49,8 @@ type centralPOM struct {
 
 // See https://central.sonatype.org/publish/requirements/.
 func TestReleaseForMavenCentral(t *testing.T) {
-	version, dir := releaseVersion(t), t.TempDir()
+	version := releaseVersion(t)
+	dir := t.TempDir()
 
 	shell(t, dir, `
 		jar -xf $RELEASE/concordat-maven-$VERSION.zip
@@ -95,7 +96,8 @@ func TestReleaseChart(t *testing.T) {
 
 // For each architecture, the image runs the program of the release's archive, as a user who owns the data directory.
 func TestReleaseImage(t *testing.T) {
-	version, dir := releaseVersion(t), t.TempDir()
+	version := releaseVersion(t)
+	dir := t.TempDir()
 	shell(t, dir, "tar -xf "+filepath.Join(*release, "concordat-image-"+version+".tar"))
 
 	type descriptor struct{ Digest string }

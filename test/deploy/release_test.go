@@ -53,7 +53,8 @@ func TestReleaseFiles(t *testing.T) {
 	for _, platform := range platforms {
 		checks["concordat_VERSION_"+platform+".tar.gz"] = `tar -xzf $f && ls $(basename $f .tar.gz)/{LICENSE,CHANGELOG.md,systemd/concordat-server@.service}`
 	}
-	dir, sums := t.TempDir(), readFile(t, filepath.Join(*release, "checksums.txt"))
+	dir := t.TempDir()
+	sums := readFile(t, filepath.Join(*release, "checksums.txt"))
 	for name, check := range checks {
 		shell(t, dir, expand(fmt.Sprintf("f=%s/%s; %s", *release, name, check)))
 		if !strings.Contains(sums, "  "+expand(name)+"\n") {
@@ -208,7 +209,8 @@ func TestVersion(t *testing.T) {
 			writeFile(t, filepath.Join(dir, name), text+"\n")
 		}
 		cmd := exec.CommandContext(t.Context(), "sh", "-c", "git init -q && git add . && git -c user.name=test -c user.email= commit -qm test && "+c.then+" && "+script)
-		cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), []string{"GIT_CONFIG_GLOBAL=" + os.DevNull})
+		cmd.Dir = dir
+		cmd.Env = slices.Concat(os.Environ(), []string{"GIT_CONFIG_GLOBAL=" + os.DevNull})
 		out, err := cmd.CombinedOutput()
 		if !strings.Contains(string(out), c.want) || (err == nil) != strings.HasSuffix(c.want, "\n") {
 			t.Errorf("%+v: %v: %s", c, err, out)

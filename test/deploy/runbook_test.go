@@ -15,16 +15,19 @@ var runbookEntry = regexp.MustCompile(`(?m)^### (\w+)\n\n((?:.+\n)+)`)
 // Its first paragraph names the other alerts that link to it.
 func TestRunbook(t *testing.T) {
 	t.Parallel()
-	entries, unused := map[string]string{}, set{}
+	entries := map[string]string{}
+	unused := set{}
 	for _, m := range runbookEntry.FindAllStringSubmatch(readFile(t, "docs/operate/runbook.md"), -1) {
-		entries[m[1]], unused[m[1]] = m[2], true
+		entries[m[1]] = m[2]
+		unused[m[1]] = true
 	}
 
 	for _, r := range readRules(t, newLinter(catalog{})) {
 		if r.Alert == "" {
 			continue
 		}
-		name, severity := strings.TrimPrefix(r.Alert, "concordat_"), r.Labels["severity"]
+		name := strings.TrimPrefix(r.Alert, "concordat_")
+		severity := r.Labels["severity"]
 		_, entry, _ := strings.Cut(r.Annotations["runbook_url"], "/docs/operate/runbook.md#")
 		delete(unused, name)
 

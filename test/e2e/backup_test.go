@@ -125,7 +125,9 @@ func hashAt(t *testing.T, dataDir string, index uint64) string {
 func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, localcluster.Config{Nodes: 1})
-	nodes, file, dir := "--nodes="+c.Nodes[0].RPC, filepath.Join(c.Dir, "backup"), filepath.Join(c.Dir, "restored")
+	nodes := "--nodes=" + c.Nodes[0].RPC
+	file := filepath.Join(c.Dir, "backup")
+	dir := filepath.Join(c.Dir, "restored")
 	request := auth.Request{Identity: auth.Node.Named("n2")}
 	leaked, err := c.Credentials.Issue(request)
 	must(t, err)

@@ -114,7 +114,9 @@ func (b *bookings) service(name, env string) *localcluster.Process {
 
 // book makes one booking, and repeats the command while the outcome is unknown.
 func (b *bookings) book(n int64) {
-	id, passenger, flight := fmt.Sprintf("b-%d", n), "rich", "LH1"
+	id := fmt.Sprintf("b-%d", n)
+	passenger := "rich"
+	flight := "LH1"
 	switch n % 5 {
 	case 1:
 		passenger = "poor"

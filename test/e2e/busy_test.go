@@ -31,7 +31,8 @@ func TestBusyMachine(t *testing.T) {
 	must(t, err)
 	load := exec.Command("sh", "-c", `for i in $(seq 16); do while :; do :; done & done
 		for i in $(seq 12); do while :; do dd if=/dev/zero of=$i bs=256k count=100 conv=fsync 2>/dev/null; done & done; wait`)
-	load.Dir, load.SysProcAttr = t.TempDir(), &syscall.SysProcAttr{Setpgid: true} // so that cleanup can kill the shell's children
+	load.Dir = t.TempDir()
+	load.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that cleanup can kill the shell's children
 	must(t, load.Start())
 	t.Cleanup(func() {
 		if err := syscall.Kill(-load.Process.Pid, syscall.SIGKILL); err != nil {
@@ -39,7 +40,8 @@ func TestBusyMachine(t *testing.T) {
 		}
 		_ = load.Wait() // killed
 	})
-	commits, slowest := 0, time.Duration(0)
+	commits := 0
+	slowest := time.Duration(0)
 	for end := time.Now().Add(*busyFor); time.Now().Before(end); {
 		began := time.Now()
 		resp, err := c.Client.Submit(ctx, &pb.SubmitRequest{Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"add","key":"n","delta":1}`)}})

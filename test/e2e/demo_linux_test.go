@@ -46,10 +46,13 @@ func startDemoCommand(t *testing.T, cmd *exec.Cmd) *demoRun {
 	_, errSize := unix.FcntlInt(out.Fd(), unix.F_SETPIPE_SZ, os.Getpagesize())
 	must(t, errors.Join(errPackets, errSize, pipe.SetReadDeadline(time.Now().Add(4*cluster.Patience))))
 	r := &demoRun{t: t, cmd: cmd, temp: dbserver.OpenTemp(t), pipe: pipe}
-	r.cmd.Stdout, r.cmd.Stderr, r.cmd.Env = out, out, append(cmd.Environ(), "TMPDIR="+r.temp)
+	r.cmd.Stdout = out
+	r.cmd.Stderr = out
+	r.cmd.Env = append(cmd.Environ(), "TMPDIR="+r.temp)
 	must(t, r.cmd.Start())
 	t.Cleanup(func() {
-		_, _ = r.cmd.Process.Kill(), pipe.Close() // already exited unless the test failed
+		_ = r.cmd.Process.Kill() // already exited unless the test failed
+		_ = pipe.Close()
 		if t.Failed() {
 			t.Logf("output:\n%s", r.output)
 		}

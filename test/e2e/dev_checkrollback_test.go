@@ -278,7 +278,8 @@ func checkLifetime(t *testing.T, d *dev, _ shop) {
 
 	endless := []string{"sh", "-c", untilOrphaned}
 	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
-		check, id := d.launchCheck(endless), fmt.Sprint("id-", int(signal))
+		check := d.launchCheck(endless)
+		id := fmt.Sprint("id-", int(signal))
 		awaitOutput(t, check, "started")
 		expectAll(t, d.submit(id, countUp, "store"), `"action":"FAIL"`, "check-rollback")
 		expectAll(t, d.submit("earlier", countUp, "store"), committed)
@@ -333,7 +334,8 @@ func TestCheckRollbackInCI(t *testing.T) {
 	server, err := dbserver.StartPostgres(nil)
 	must(t, err)
 	t.Cleanup(func() { must(t, server.Close()) })
-	dsn, address := server.AdminDSN("postgres"), cluster.Network(t)+"1:8080"
+	dsn := server.AdminDSN("postgres")
+	address := cluster.Network(t) + "1:8080"
 	execute(t, openDatabase(t, "pgx", dsn), "CREATE TABLE orders (n int)")
 
 	// Like npm, this launcher passes no signal on to the server.
@@ -372,10 +374,12 @@ func TestCheckRollbackOfAMillionRows(t *testing.T) {
 			return kiB >> 10
 		}
 
-		start, before := time.Now(), peakMiB()
+		start := time.Now()
+		before := peakMiB()
 		escape := s.leaky("unwrapped-pool", "UPDATE big SET price = price + 0.01 WHERE id = 777777")
 		out := d.check(1, withVariable("UNDO=UPDATE big SET price = price - 0.01 WHERE id = 777777", escape), "--wait", "2s")
-		took, grown := time.Since(start), peakMiB()-before
+		took := time.Since(start)
+		grown := peakMiB() - before
 		t.Logf("%s, and the peak memory of dev has grown by %d MiB\n%s", took, grown, out)
 
 		expectAll(t, out, " 2 1048576 ", "shop big updated: price (undone")

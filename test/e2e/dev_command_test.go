@@ -39,9 +39,11 @@ func eachShop(t *testing.T, test func(*testing.T, shop)) {
 		test(t, s)
 	}
 
-	kind, start := "MariaDB", dbserver.StartMariaDB
+	kind := "MariaDB"
+	start := dbserver.StartMariaDB
 	if *useMySQL {
-		kind, start = "MySQL", dbserver.StartMySQL
+		kind = "MySQL"
+		start = dbserver.StartMySQL
 	}
 	t.Run(kind, func(t *testing.T) {
 		t.Parallel()
@@ -219,7 +221,9 @@ func TestDevAfterADatabaseIsRecreated(t *testing.T) {
 	server, err := dbserver.StartPostgres(nil)
 	must(t, err)
 	t.Cleanup(func() { must(t, server.Close()) })
-	admin, dsn, dir := openDatabase(t, "pgx", server.AdminDSN("postgres")), server.AdminDSN("shop"), t.TempDir()
+	admin := openDatabase(t, "pgx", server.AdminDSN("postgres"))
+	dsn := server.AdminDSN("shop")
+	dir := t.TempDir()
 	execute(t, admin, "CREATE DATABASE shop")
 	d := startDev(t, dir, "--postgres", "shop="+dsn)
 

@@ -29,7 +29,9 @@ func openShell(t *testing.T, env ...string) (press func(keys, want string)) {
 	// A test that runs in the background may have inherited ignored signals.
 	shell := exec.Command("env", "--default-signal", "bash", "--norc", "--noediting", "+o", "history", "-i")
 	shell.Env = append(os.Environ(), env...)
-	shell.Stdin, shell.Stdout, shell.Stderr = terminal, terminal, terminal
+	shell.Stdin = terminal
+	shell.Stdout = terminal
+	shell.Stderr = terminal
 	shell.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
 	must(t, shell.Start())
 	t.Cleanup(func() {

@@ -56,7 +56,8 @@ func launchDev(t *testing.T, dir string, flags ...string) *dev {
 // startDev is launchDev, and waits until the process is ready.
 func startDev(t *testing.T, dir string, flags ...string) *dev {
 	t.Helper()
-	start, d := time.Now(), launchDev(t, dir, flags...)
+	start := time.Now()
+	d := launchDev(t, dir, flags...)
 	if !d.awaitReady() {
 		t.FailNow()
 	}
@@ -161,7 +162,8 @@ func TestDev(t *testing.T) {
 	must(t, err)
 	my := openDatabase(t, "mysql", myDSN)
 	execute(t, my, "CREATE TABLE item (n int)")
-	dir, all := t.TempDir(), []string{"--postgres", "pg=" + pgDSN, "--mysql", "my=" + myDSN, "--kv", "store"}
+	dir := t.TempDir()
+	all := []string{"--postgres", "pg=" + pgDSN, "--mysql", "my=" + myDSN, "--kv", "store"}
 
 	first := startDev(t, dir, all...)
 	first.expectNoWarning()
@@ -324,7 +326,8 @@ func TestDevSaysHowToSetUpADatabase(t *testing.T) {
 			if strings.Contains(d.output(), c.password) {
 				t.Error("dev has printed the password")
 			}
-			m, database := advice.FindStringSubmatch(d.output()), ""
+			m := advice.FindStringSubmatch(d.output())
+			database := ""
 			if c.flag == "--postgres" {
 				database = "postgres"
 			}

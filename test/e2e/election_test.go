@@ -37,7 +37,9 @@ func TestElectionsWithALateFollower(t *testing.T) {
 	splitVotes := 0
 	for i := range *kills {
 		c.CatchUp() // with equal logs, either follower can win
-		leader, late, before := c.MustLead(), c.Follower(), term()
+		leader := c.MustLead()
+		late := c.Follower()
+		before := term()
 
 		must(t, late.Pause())
 		killed := time.Now()

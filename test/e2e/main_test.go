@@ -26,7 +26,8 @@ func command(t *testing.T, program string, args ...string) (status int, stdout, 
 	t.Helper()
 	cmd := exec.CommandContext(cluster.Within(t, cluster.Patience), cluster.Program(program), args...)
 	var out, errs bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &errs
+	cmd.Stdout = &out
+	cmd.Stderr = &errs
 	if err := cmd.Run(); err != nil && !errors.As(err, new(*exec.ExitError)) {
 		t.Errorf("%s: %v", program, err)
 		return -1, "", ""

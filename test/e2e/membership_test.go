@@ -37,7 +37,10 @@ func (c *changing) run(n *localcluster.Node, line string) {
 // place gives a node new addresses and returns its flags.
 func (c *changing) place(n *localcluster.Node) string {
 	host := c.network + n.ID[1:]
-	n.RPC, n.Front, n.Raft, n.HTTP = host+":7001", host+":7001", host+":7101", host+":7201"
+	n.RPC = host + ":7001"
+	n.Front = host + ":7001"
+	n.Raft = host + ":7101"
+	n.HTTP = host + ":7201"
 	return fmt.Sprintf(" --id %s --data-dir %s --listen %s --raft-listen %s --http-listen %s", n.ID, filepath.Join(c.Dir, n.ID), n.RPC, n.Raft, n.HTTP)
 }
 
@@ -50,7 +53,8 @@ func (c *changing) replace(old, id string) {
 
 // join starts a new node whose --peers list itself and one member.
 func (c *changing) join(id string) {
-	n, member := &localcluster.Node{ID: id}, c.Nodes[0]
+	n := &localcluster.Node{ID: id}
+	member := c.Nodes[0]
 	flags := c.place(n)
 	c.run(n, fmt.Sprintf("concordat server%s --peers %s=%s,%s=%s", flags, n.ID, n.Raft, member.ID, member.Raft))
 	c.Nodes = append(c.Nodes, n)
@@ -141,7 +145,8 @@ func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 func TestLostDataEndsInACommand(t *testing.T) {
 	c := startChanging(t)
 	n2, n3 := c.Nodes[1], c.Nodes[2]
-	server2, server3 := n2.Args(), n3.Args()
+	server2 := n2.Args()
+	server3 := n3.Args()
 	data, older := filepath.Join(c.Dir, "n3"), filepath.Join(c.Dir, "older")
 	c.submit(c.Client)
 	c.Kill(n3.Process)
@@ -214,7 +219,9 @@ func TestAllAddressesChange(t *testing.T) {
 func TestInterruptedReplace(t *testing.T) {
 	t.Parallel()
 	c := &changing{network: cluster.Network(t), audited: startAudited(t, localcluster.Config{ServerArgs: []string{"--alert-after", "1s"}})}
-	n1, n3, n4 := c.Nodes[0], c.Nodes[2], &localcluster.Node{ID: "n4"}
+	n1 := c.Nodes[0]
+	n3 := c.Nodes[2]
+	n4 := &localcluster.Node{ID: "n4"}
 	c.awaitMembers()
 	c.Kill(n3.Process)
 	replace := append([]string{"cluster", "replace", "n3", n1.RPC}, n3.Args()[1:]...)
@@ -223,7 +230,8 @@ func TestInterruptedReplace(t *testing.T) {
 	c.Restart(n3.Process) // its data and its membership are intact
 	c.awaitMembers()
 
-	flags, nodes := c.place(n4), "--nodes="+c.Nodes[1].RPC
+	flags := c.place(n4)
+	nodes := "--nodes=" + c.Nodes[1].RPC
 	c.run(n4, "concordat cluster replace n1 "+n1.RPC+flags+" --peers n4="+c.network+"4:7102") // nothing listens there
 	eventually.True(t, "an alert names the learner", func() bool {
 		alerts, _ := c.Client.ListAlerts(t.Context())

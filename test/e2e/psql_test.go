@@ -47,7 +47,9 @@ CREATE ROLE %[1]s LOGIN PASSWORD '%[2]s'; GRANT ALL ON accounts TO %[1]s; GRANT 
 		t.Fatalf("found %d blocks, want one that commits and one that rolls back", len(blocks))
 	}
 	last := strings.LastIndex(blocks[0].Commands, "\ncluster ")
-	x.prepare, x.submit, x.release = blocks[0].Commands[:last], blocks[0].Commands[last:], blocks[1].Commands
+	x.prepare = blocks[0].Commands[:last]
+	x.submit = blocks[0].Commands[last:]
+	x.release = blocks[1].Commands
 	return x
 }
 

@@ -35,7 +35,8 @@ func startQuickstart(t *testing.T, first string) *demoRun {
 
 	t.Cleanup(func() { // after a failure, let the script stop its server
 		if cmd.ProcessState == nil {
-			_, _ = r.pipe.Close(), syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM)
+			_ = r.pipe.Close()
+			_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM)
 			_ = cmd.Wait()
 		}
 	})

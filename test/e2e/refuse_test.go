@@ -49,7 +49,9 @@ func TestOlderCopyOfADataDirectory(t *testing.T) {
 		c.CatchUp()
 		c.MustLead()
 	}
-	data, older, current := filepath.Join(c.Dir, "n3"), filepath.Join(c.Dir, "older"), filepath.Join(c.Dir, "current")
+	data := filepath.Join(c.Dir, "n3")
+	older := filepath.Join(c.Dir, "older")
+	current := filepath.Join(c.Dir, "current")
 	add()
 	c.Kill(n3.Process)
 	must(t, os.CopyFS(older, os.DirFS(data)))

@@ -60,7 +60,10 @@ func (p *tccProxy) close() {
 func (p *tccProxy) pauseNext(call string, at phase) (stopped <-chan struct{}, resume func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.stop, p.at, p.stopped, p.resume = call, at, make(chan struct{}), make(chan struct{})
+	p.stop = call
+	p.at = at
+	p.stopped = make(chan struct{})
+	p.resume = make(chan struct{})
 	return p.stopped, sync.OnceFunc(func() { close(p.resume) })
 }
 
@@ -71,7 +74,8 @@ func (p *tccProxy) pause(call string, at phase) {
 		return
 	}
 	p.stop = ""
-	stopped, resume := p.stopped, p.resume
+	stopped := p.stopped
+	resume := p.resume
 	p.mu.Unlock()
 	close(stopped)
 	<-resume

@@ -69,7 +69,8 @@ func (f *tccFixture) checkOutcomes() {
 }
 
 func (f *tccFixture) killAt(name, call string, at phase, victim *localcluster.Process) {
-	minBalance, payments := low, f.Participants["payments"]
+	minBalance := low
+	payments := f.Participants["payments"]
 	if call == "cancel" {
 		minBalance = 0 // payments votes no, but is paused until the seat is reserved
 		f.Reachable(2)

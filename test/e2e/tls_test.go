@@ -45,7 +45,8 @@ func TestOwnCA(t *testing.T) {
 func TestRejectionIsExplained(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"seats"}})
-	ctx, node := cluster.Within(t, cluster.Patience), c.Nodes[0]
+	ctx := cluster.Within(t, cluster.Patience)
+	node := c.Nodes[0]
 	ann, err := c.Credentials.Issue(auth.Request{Identity: auth.Operator.Named("ann")})
 	must(t, err)
 	for _, id := range []string{"operator/ann", "participant/seats"} {
@@ -73,7 +74,9 @@ func TestRejectionIsExplained(t *testing.T) {
 func TestDoctorNamesWhoIsBehind(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, localcluster.Config{Nodes: 1, Participants: []string{"seats"}})
-	dir, n1, shop := auth.Directory(t.TempDir()), auth.Node.Named("n1"), auth.Client.Named("shop")
+	dir := auth.Directory(t.TempDir())
+	n1 := auth.Node.Named("n1")
+	shop := auth.Client.Named("shop")
 	must(t, os.CopyFS(string(dir), os.DirFS(string(c.Credentials))))
 	_, err := dir.Issue(auth.Request{Identity: shop})
 	must(t, errors.Join(err, os.Remove(dir.File(shop)), dir.AddCA(nil)))

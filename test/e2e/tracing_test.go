@@ -86,7 +86,8 @@ func TestSpans(t *testing.T) { // not parallel: tracing.Enable affects the whole
 func TestDevExportsSpans(t *testing.T) { // not parallel: it sets variables
 	for _, source := range []string{"--otlp-endpoint", "CONCORDAT_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"} {
 		t.Run(source, func(t *testing.T) {
-			collector, flags := newCollector(t), []string{"--kv", "store"}
+			collector := newCollector(t)
+			flags := []string{"--kv", "store"}
 			if strings.HasPrefix(source, "--") {
 				flags = append(flags, source, collector.URL)
 			} else {

@@ -146,12 +146,14 @@ var caller = auth.Client.Named("trips")
 func (s *system) startCluster(ctx context.Context) (err error) {
 	cfg := localcluster.Config{Binary: "bin/concordat", Dir: s.dir, Nodes: 3, Databases: map[string]localcluster.Database{}}
 	for _, v := range s.services() {
-		cfg.Participants, cfg.Databases[v.name] = append(cfg.Participants, v.name), v.database
+		cfg.Participants = append(cfg.Participants, v.name)
+		cfg.Databases[v.name] = v.database
 	}
 	if s.cluster, err = localcluster.Start(ctx, cfg); err != nil {
 		return err
 	}
-	s.processes, s.closers = s.cluster.Processes(), append(s.closers, s.cluster)
+	s.processes = s.cluster.Processes()
+	s.closers = append(s.closers, s.cluster)
 	if _, err := s.cluster.Credentials.Issue(auth.Request{Identity: caller}); err != nil {
 		return err
 	}
@@ -170,7 +172,8 @@ func (s *system) startServices(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		v.port, s.closers = port, append(s.closers, reservation)
+		v.port = port
+		s.closers = append(s.closers, reservation)
 	}
 	var nodes []string
 	for _, n := range s.cluster.Nodes {

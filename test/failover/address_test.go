@@ -71,7 +71,8 @@ func (a *address) sinceLastConnection() time.Duration {
 func (a *address) serve(client net.Conn) {
 	defer client.Close()
 	a.mu.Lock()
-	target, current := a.server, a.current
+	target := a.server
+	current := a.current
 	a.lastConnection = time.Now()
 	a.mu.Unlock()
 

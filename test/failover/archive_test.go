@@ -23,7 +23,9 @@ func command(t *testing.T, password string, stdin string, args ...string) string
 	t.Helper()
 	var stderr strings.Builder
 	cmd := exec.CommandContext(cluster.Within(t, 10*cluster.Patience), args[0], args[1:]...) // it may replay minutes of load
-	cmd.Env, cmd.Stdin, cmd.Stderr = append(os.Environ(), "PGPASSWORD="+password, "MYSQL_PWD="+password), strings.NewReader(stdin), &stderr
+	cmd.Env = append(os.Environ(), "PGPASSWORD="+password, "MYSQL_PWD="+password)
+	cmd.Stdin = strings.NewReader(stdin)
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
 		t.Fatalf("%s: %v\n%s", args[0], err, stderr.String())

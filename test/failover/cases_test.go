@@ -105,8 +105,10 @@ func leaderKilled(s *system) {
 	s.crash()
 
 	// The check needs the database, so it cannot end while each message of the agents waits here.
-	checking, killed := make(chan struct{}), make(chan struct{})
-	begin, end := sync.OnceFunc(func() { close(checking) }), sync.OnceFunc(func() { close(killed) })
+	checking := make(chan struct{})
+	killed := make(chan struct{})
+	begin := sync.OnceFunc(func() { close(checking) })
+	end := sync.OnceFunc(func() { close(killed) })
 	defer end()
 	filter(s.agents, func([]byte) bool {
 		if d, _ := s.tryDatabase(); d.GetEpoch() > s.epoch {
@@ -294,7 +296,8 @@ func (s *system) awaitForgotten(id string) {
 // A snapshot is older than the retention. The cluster says that it cannot tell, and the setting does not cover that.
 func cannotTell(s *system) {
 	s.settle() // a branch that is prepared in the snapshot would need an operator too
-	restore, taken := s.snapshot(), time.Now()
+	restore := s.snapshot()
+	taken := time.Now()
 	s.startLoad()
 	s.awaitCommits()
 	s.settle()

@@ -119,7 +119,8 @@ func tryQuery(ctx context.Context, db *sql.DB, text string) (all []map[string]st
 		return nil, err
 	}
 
-	values, targets := make([]sql.NullString, len(columns)), make([]any, len(columns))
+	values := make([]sql.NullString, len(columns))
+	targets := make([]any, len(columns))
 	for i := range values {
 		targets[i] = &values[i]
 	}

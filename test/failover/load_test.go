@@ -111,7 +111,8 @@ func (s *system) requestWithNumber(number int, kind string, bankPool *sql.DB, op
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r.id, r.ended = result.ID, time.Now()
+	r.id = result.ID
+	r.ended = time.Now()
 	s.requests = append(s.requests, r)
 	return r
 }
@@ -158,7 +159,9 @@ func (s *system) prepareSlowTransfer() (finish func()) {
 	services := []string{s.startService(s.bank, number, -1), s.startService(s.books, number, 1)}
 	caller := &http.Client{Transport: concordat.Transport(http.DefaultTransport)}
 
-	prepared, proceed, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
+	prepared := make(chan struct{})
+	proceed := make(chan struct{})
+	ended := make(chan error, 1)
 	signal := sync.OnceFunc(func() { close(prepared) })
 	transfer := func(ctx context.Context) error {
 		for _, url := range services {
@@ -277,7 +280,8 @@ func (s *system) audit() (lost map[string]request) {
 
 	lost = map[string]request{}
 	for _, r := range s.matching(func(r request) bool { return r.kind != plainSQL }) {
-		committed, failed := r.err == nil, r.err != nil && !errors.Is(r.err, concordat.ErrUnknownOutcome)
+		committed := r.err == nil
+		failed := r.err != nil && !errors.Is(r.err, concordat.ErrUnknownOutcome)
 		switch {
 		case committed && !inBooks[r.number]:
 			s.t.Errorf("books lacks the %v", r)

@@ -235,7 +235,8 @@ func (s *system) reportOutage(start time.Time) {
 				failures = append(failures, r)
 				continue
 			}
-			longest, lastSuccess = max(longest, r.ended.Sub(lastSuccess)), r.ended
+			longest = max(longest, r.ended.Sub(lastSuccess))
+			lastSuccess = r.ended
 		}
 
 		conflicts := len(slices.DeleteFunc(slices.Clone(failures), func(r request) bool { return !errors.Is(r.err, concordat.ErrConflict) }))

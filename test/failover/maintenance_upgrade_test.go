@@ -116,7 +116,8 @@ func (b *blueAndGreen) drainAndSwitch() document.Block { return b.admin.block("-
 // wantGreenAlone ends a test after the switch: green has everything, and blue takes no branch even if it takes connections.
 func (b *blueAndGreen) wantGreenAlone() {
 	b.t.Helper()
-	onBlue, blueAdmin := b.wrapped("postgres", b.dsn(b.primary())), b.blue.pool
+	onBlue := b.wrapped("postgres", b.dsn(b.primary()))
+	blueAdmin := b.blue.pool
 	b.blue.replaceBy(b.green)
 	b.admin.Run(document.Commands(`psql "$GREEN" -c 'DROP SUBSCRIPTION upgrade'`), nil)
 

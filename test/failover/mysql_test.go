@@ -77,13 +77,16 @@ func startMySQL(t *testing.T, synchronous bool) group {
 func (f flavor) start(t *testing.T, synchronous bool) group {
 	template, err := f.template()
 	skip.IfMissing(t, err)
-	primary, replica := []string{"--server-id=1"}, []string{"--server-id=2"}
+	primary := []string{"--server-id=1"}
+	replica := []string{"--server-id=2"}
 	if synchronous {
-		primary, replica = append(primary, f.semisyncPrimary...), append(replica, f.semisyncReplica...)
+		primary = append(primary, f.semisyncPrimary...)
+		replica = append(replica, f.semisyncReplica...)
 	}
 	options := append([]string{"--log-bin=changes", "--relay-log=relay", "--sync-binlog=1"}, f.options...)
 	g := &mysqlGroup{t: t, flavor: f}
-	g.current, g.other = clone(t, template, slices.Concat(options, primary)...), clone(t, template, slices.Concat(options, replica)...)
+	g.current = clone(t, template, slices.Concat(options, primary)...)
+	g.other = clone(t, template, slices.Concat(options, replica)...)
 
 	g.startReplication()
 	if synchronous {

@@ -210,7 +210,8 @@ func (s *system) awaitLoss() []lostCommit {
 		s.t.Fatalf("commits were lost, but the cluster does not name them all: %v", d)
 	}
 
-	alert, list := s.awaitAlert(lostCommits), s.listLostCommits()
+	alert := s.awaitAlert(lostCommits)
+	list := s.listLostCommits()
 	if len(list) == 0 || int(alert.GetCount()) != len(list) {
 		s.t.Fatalf("the list has %d commits, and the alert is %v", len(list), alert)
 	}

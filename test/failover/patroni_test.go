@@ -102,7 +102,8 @@ func startPatroni(t *testing.T, synchronous bool) group {
 		must(t, os.Chown(g.dir, nobody, nobody))
 	}
 
-	etcd, peer := freeAddress(t), "http://"+freeAddress(t)
+	etcd := freeAddress(t)
+	peer := "http://" + freeAddress(t)
 	must(t, g.process("etcd", "etcd", "--data-dir", "etcd", "--listen-client-urls", "http://"+etcd, "--advertise-client-urls", "http://"+etcd,
 		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", "default="+peer).Start())
 	awaitStatus(t, "http://"+etcd+"/health")

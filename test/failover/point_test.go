@@ -130,7 +130,8 @@ func (m *moments) collect(what string, n, killEvery int, attempt func() error) {
 				return attempt()
 			}
 
-			leader, killed := m.MustLead(), make(chan error)
+			leader := m.MustLead()
+			killed := make(chan error)
 			time.AfterFunc(time.Duration(seed.Rand.IntN(500))*time.Millisecond, func() { killed <- leader.Kill() })
 			defer func() {
 				must(m.t, <-killed)
@@ -243,7 +244,8 @@ func (m *moments) control(what string, isWrong func() bool) {
 
 // agree reports whether two databases have the same transfers, and at least one.
 func (m *moments) agree(books, bank *sql.DB) bool {
-	inBooks, total := m.ledger(books), "SELECT sum(balance) FROM account"
+	inBooks := m.ledger(books)
+	total := "SELECT sum(balance) FROM account"
 	return len(inBooks) > 0 && maps.Equal(inBooks, m.ledger(bank)) &&
 		value(m.t, books, total) == strconv.Itoa(len(inBooks)) && value(m.t, bank, total) == strconv.Itoa(-len(inBooks))
 }
@@ -348,7 +350,8 @@ func (m *moments) stagingCopyAgrees(dir string) bool {
 	must(m.t, err)
 	m.mysql.source(string(m.read(dir, "bank.sql")), bankCopy)
 
-	inBooks, inBank := open(m.t, "postgres", m.postgres.DSN(booksCopy, booksCopy)), open(m.t, "mysql", m.mysql.server.AdminDSN(bankCopy))
+	inBooks := open(m.t, "postgres", m.postgres.DSN(booksCopy, booksCopy))
+	inBank := open(m.t, "mysql", m.mysql.server.AdminDSN(bankCopy))
 	defer inBooks.Close()
 	defer inBank.Close()
 	if len(query(m.t, inBooks, "SELECT 1 FROM pg_namespace WHERE nspname = 'concordat'")) > 0 {
@@ -388,7 +391,8 @@ type point struct {
 
 func (m *moments) createPoint() (p point, _ error) {
 	p.earlier = m.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil })
-	p.file, p.targets = filepath.Join(m.t.TempDir(), "point.json"), map[string]string{}
+	p.file = filepath.Join(m.t.TempDir(), "point.json")
+	p.targets = map[string]string{}
 	out, err := m.try("restore-point", "create", p.file, "--credentials", m.job, "--limit", "5s")
 	p.firstLate = int(m.numbers.Load()) + 1
 

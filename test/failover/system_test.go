@@ -119,7 +119,8 @@ func (s *system) startApplication(bankDSN, booksDSN string) {
 	for _, n := range s.Nodes {
 		config.Nodes = append(config.Nodes, s.URL(n))
 	}
-	s.config, s.booksDSN = config, booksDSN
+	s.config = config
+	s.booksDSN = booksDSN
 	s.client, err = concordat.NewClient(config)
 	must(s.t, err)
 
@@ -157,7 +158,8 @@ func (s *system) follow() {
 // followLikeDNS moves the addresses to the primary, and leaves the agents' connections open. It closes the
 // application's, since no test is about how a pool notices a failover.
 func (s *system) followLikeDNS() {
-	s.target, s.moved = s.entrance(), time.Now()
+	s.target = s.entrance()
+	s.moved = time.Now()
 	for _, a := range s.addresses() {
 		a.move(s.target)
 	}

@@ -115,8 +115,11 @@ func (s *system) runToolWithKills(password string, tool []string) (finished bool
 
 	var output strings.Builder
 	cmd := exec.CommandContext(cluster.Within(s.t, 3*cluster.Patience), tool[0], tool[1:]...)
-	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), "PGPASSWORD="+password, "MYSQL_PWD="+password), &output, &output
-	started, ended := time.Now(), make(chan error, 1)
+	cmd.Env = append(os.Environ(), "PGPASSWORD="+password, "MYSQL_PWD="+password)
+	cmd.Stdout = &output
+	cmd.Stderr = &output
+	started := time.Now()
+	ended := make(chan error, 1)
 	must(s.t, cmd.Start())
 	go func() { ended <- cmd.Wait() }()
 
@@ -168,7 +171,8 @@ func (s *system) blockAnAdmission() {
 	s.crash()
 	s.restart()
 
-	rebuild, waiting := "VACUUM FULL concordat.marker", "SELECT pid FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'"
+	rebuild := "VACUUM FULL concordat.marker"
+	waiting := "SELECT pid FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'"
 	if g, ok := s.group.(*mysqlGroup); ok {
 		rebuild = g.rebuild("concordat_" + g.database + ".concordat_marker")
 		waiting = "SELECT id FROM information_schema.processlist WHERE info LIKE 'ALTER%' AND time > 1"
@@ -198,7 +202,8 @@ func (s *system) leaveOrphan() {
 // killCallerAt starts a caller's process, and kills it just before a statement of its transfer reaches bank. The
 // statement arrives, unless it is the commit. If a lock makes the transfer fail earlier, the caller exits by itself.
 func (s *system) killCallerAt(statement *regexp.Regexp) (id string) {
-	own, number := newAddress(s.t, s.target), int(s.numbers.Add(1))
+	own := newAddress(s.t, s.target)
+	number := int(s.numbers.Add(1))
 	id = fmt.Sprint("teller-killed-", number)
 	job, err := json.Marshal(callerJob{
 		Nodes: s.config.Nodes, Credentials: s.config.Credentials,
@@ -259,7 +264,8 @@ func (j callerJob) run() error {
 		return err
 	}
 
-	bankPool, booksPool = concordat.WrapDB(bankPool), concordat.WrapDB(booksPool)
+	bankPool = concordat.WrapDB(bankPool)
+	booksPool = concordat.WrapDB(booksPool)
 	_, err = client.Transaction(context.Background(), func(ctx context.Context) error {
 		if err := executeAll(ctx, bankPool, entry(j.Number, -1)); err != nil {
 			return err

@@ -61,7 +61,8 @@ func loadDescription(t *testing.T, c *cluster.Cluster) *description {
 // input pairs a request with its OpenAPI operation.
 func (d *description) input(req *http.Request, body string) (*openapi3filter.RequestValidationInput, error) {
 	for path, pattern := range d.paths {
-		m, item := pattern.FindStringSubmatch(req.URL.Path), d.Paths.Value(path)
+		m := pattern.FindStringSubmatch(req.URL.Path)
+		item := d.Paths.Value(path)
 		if m == nil || item.GetOperation(req.Method) == nil {
 			continue
 		}

@@ -120,7 +120,9 @@ func (env *testEnv) generate(seed, number uint64) fuzzRequest {
 	x := examples[random.IntN(len(examples))]
 	addresses := []string{env.Nodes[0].RPC, env.Nodes[1].HTTP, env.Participants["spare"].Endpoint, env.Participants["seats"].Endpoint}
 	fill := strings.NewReplacer("NUMBER", fmt.Sprint(random.IntN(200)), "ADDRESS", pick(addresses))
-	method, target, body := x.method, fill.Replace(x.target), fill.Replace(x.body)
+	method := x.method
+	target := fill.Replace(x.target)
+	body := fill.Replace(x.body)
 	for rarely(3) {
 		if target = replaceOne(target, targetPart, targetParts); target == "" || target[0] != '/' {
 			target = "/" + target

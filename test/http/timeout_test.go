@@ -25,7 +25,8 @@ func TestTimeoutIsCarriedThrough(t *testing.T) {
 		for i := range env.Nodes {
 			started := time.Now()
 			r := env.submitWith(i, header, fields, put)
-			took, e := time.Since(started), parseError(t, r)
+			took := time.Since(started)
+			e := parseError(t, r)
 			if r.Status != http.StatusGatewayTimeout || e.Code != "DEADLINE_EXCEEDED" || e.Details["txn"] != "held" || !strings.Contains(e.Message, "200ms") {
 				t.Errorf("%v at node %d: %d %s", header, i, r.Status, r.Body)
 			}
@@ -118,8 +119,10 @@ func TestClientDisconnect(t *testing.T) {
 	// On a busy machine an election or a probe of the paused participant may log a warning meanwhile.
 	eventually.True(env.t, "a client leaves, and no problem is logged", func() bool {
 		try++
-		before, leader := problems(), env.leader()
-		follower, id := (leader+1)%len(env.Nodes), "left-"+strconv.Itoa(try)
+		before := problems()
+		leader := env.leader()
+		follower := (leader + 1) % len(env.Nodes)
+		id := "left-" + strconv.Itoa(try)
 		atFollower, atLeader := cancelled(follower), cancelled(leader)
 		release := env.hold("payments")
 		ctx, cancel := context.WithCancel(context.Background())

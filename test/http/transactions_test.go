@@ -189,17 +189,20 @@ func TestLists(t *testing.T) {
 	begun := time.Now()
 	var all, aborted, atPayments []string
 	for _, n := range []int{7, 3, 9, 1, 5, 8, 2} { // not in order of the ids
-		id, branch := fmt.Sprintf("t-%d", n), `seats {"op": "put", "key": "k", "value": 1}`
+		id := fmt.Sprintf("t-%d", n)
+		branch := `seats {"op": "put", "key": "k", "value": 1}`
 		if n%2 == 0 {
 			branch = `payments {"op": "check", "key": "k", "exists": true}`
-			aborted, atPayments = append(aborted, id), append(atPayments, id)
+			aborted = append(aborted, id)
+			atPayments = append(atPayments, id)
 		}
 		env.submit(0, `"id": "`+id+`", "wait": "COMPLETED", `, branch).Expect(t, http.StatusOK)
 		all = append(all, id)
 	}
 	env.hold("payments")
 	env.beginHeld(0, `payments {"op": "get", "key": "k"}`)
-	all, atPayments = append(all, "held"), append(atPayments, "held")
+	all = append(all, "held")
+	atPayments = append(atPayments, "held")
 	eventually.True(env.t, "every node's copy has all of it", func() bool {
 		for i := range env.Nodes {
 			finished, _ := env.pages(t, i, "state=committed&state=aborted")
@@ -210,7 +213,8 @@ func TestLists(t *testing.T) {
 		}
 		return true
 	})
-	sorted, newest := slices.Sorted(slices.Values(all)), slices.Clone(all)
+	sorted := slices.Sorted(slices.Values(all))
+	newest := slices.Clone(all)
 	slices.Reverse(newest)
 	for query, want := range map[string][]string{
 		"": sorted, "order=id": sorted, "order=oldest": all, "order=newest": newest, "limit=1000": sorted,
@@ -249,7 +253,8 @@ func TestLists(t *testing.T) {
 func TestOperatorsRoutes(t *testing.T) {
 	env := shared(t)
 	env.awaitIdle()
-	leader, i := env.leader(), env.follower()
+	leader := env.leader()
+	i := env.follower()
 	env.Reachable(len(participants))
 	env.get(i, "/v1/cluster").Expect(t, http.StatusOK, `"role":"Follower"`, `"voter":true`)
 	env.get(leader, "/v1/cluster").Expect(t, http.StatusOK, `"role":"Leader"`, `"ready":true`)

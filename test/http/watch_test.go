@@ -184,7 +184,8 @@ func TestWatch(t *testing.T) {
 	} {
 		eventually.True(env.t, name+": the events are there", func() bool { return len(x.r.changes()) >= len(x.want) })
 		// Finish is logged lazily, so "b COMMITTED" and "c ABORTED" may arrive in either order.
-		got, want := slices.Sorted(slices.Values(x.r.changes())), slices.Sorted(slices.Values(x.want))
+		got := slices.Sorted(slices.Values(x.r.changes()))
+		want := slices.Sorted(slices.Values(x.want))
 		if existing := states(x.r.named("existing")); !slices.Equal(got, want) || !slices.Equal(existing, x.existing) {
 			t.Errorf("%s: %v and %v, want %v and %v", name, got, existing, want, x.existing)
 		}
@@ -196,7 +197,8 @@ func TestWatch(t *testing.T) {
 	}
 	eventually.True(env.t, "bookmarks come while nothing happens", func() bool { return len(one.named("bookmark")) > 2 })
 	// A stream resumes after any event, at any node, by header or parameter. The header takes precedence.
-	seen, readers := all.named("changed"), map[*reader]int{}
+	seen := all.named("changed")
+	readers := map[*reader]int{}
 	for k, e := range seen {
 		nodes := []string{env.Nodes[k%3].HTTP}
 		for _, r := range []*reader{{last: e.ID}, {query: "?resume=" + e.ID}, {last: e.ID, query: "?resume=" + seen[0].ID}} {
@@ -258,7 +260,8 @@ func TestWatchSurvivesItsNode(t *testing.T) {
 	eventually.True(env.t, "the events have begun", func() bool { return len(r.named("bookmark")) > 0 })
 	var want []string
 	for round := range 6 {
-		n, errorsBefore := env.Nodes[r.node()], len(r.named("error"))
+		n := env.Nodes[r.node()]
+		errorsBefore := len(r.named("error"))
 		if round%2 == 0 {
 			eventually.True(env.t, n.ID+" leads", func() bool {
 				_, err := env.Client.TransferLeadership(cluster.Within(t, 5*time.Second), n.ID)

@@ -112,7 +112,9 @@ func TestDownAfterItsVote(t *testing.T) {
 		r.down.Store(true) // until all three are overdue
 		env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
 			// With AlertRepeat at one hour, a second post must come from another leader.
-			c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 400*time.Millisecond, receiverURL, time.Hour
+			c.AlertAfter = 400 * time.Millisecond
+			c.AlertWebhook = receiverURL
+			c.AlertRepeat = time.Hour
 			c.AlertTransport = r
 		}}, "seats", "payments")
 		seats, payments := env.participants["seats"], env.participants["payments"]
@@ -188,7 +190,9 @@ func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 		r := &receiver{t: t}
 		env := newEnv(t, options{}, "open")
 		p := env.addParticipant("doubtful", func(c *agent.Config) {
-			c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 300*time.Millisecond, receiverURL, time.Hour
+			c.AlertAfter = 300 * time.Millisecond
+			c.AlertWebhook = receiverURL
+			c.AlertRepeat = time.Hour
 			c.AlertTransport = r
 		})
 		_, open, end := env.inDoubt("d1")

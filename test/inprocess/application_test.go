@@ -76,7 +76,9 @@ func (r *testRun) abandon(database string) string {
 
 func (r *testRun) request(payloads ...*pb.Branch) *pb.SubmitRequest {
 	req := request(r.id, pb.Wait_COMPLETED, payloads...)
-	req.Run, req.Since, req.Receipts = r.run, new(r.since), slices.Clone(r.receipts)
+	req.Run = r.run
+	req.Since = new(r.since)
+	req.Receipts = slices.Clone(r.receipts)
 	return req
 }
 
@@ -123,7 +125,8 @@ func (env *applicationEnv) markers(database string) int {
 func (env *applicationEnv) ask(req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
 	conn := env.dial(env.members[env.leader()].address, auth.Participant.Named("bank"))
 	defer conn.Close()
-	req.Participant, req.Epoch = "bank", env.info("bank").GetDatabase().GetEpoch()
+	req.Participant = "bank"
+	req.Epoch = env.info("bank").GetDatabase().GetEpoch()
 	return pb.NewCoordinatorClient(conn).ApplicationOutcomes(env.ctx(), req)
 }
 
@@ -146,7 +149,8 @@ func TestApplicationBranchesCommit(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
-		bank, seats := env.dbs["bank"], env.participants["seats"]
+		bank := env.dbs["bank"]
+		seats := env.participants["seats"]
 
 		env.step("one entry decides, and the response waits for the agents", func() {
 			r := env.begin("plain", "bank", "bank", "shop")
@@ -166,7 +170,8 @@ func TestApplicationBranchesCommit(t *testing.T) {
 		env.step("the response does not wait for the caller's own", func() {
 			r := env.begin("own", "shop", "bank", "bank")
 			req := r.request()
-			req.Receipts, req.OwnReceipts = r.receipts[:1], r.receipts[1:]
+			req.Receipts = r.receipts[:1]
+			req.OwnReceipts = r.receipts[1:]
 			bank.SetBusy(true)
 			if a := env.mustCommit(req); len(a.GetPending()) > 0 || a.GetState() != pb.State_STATE_COMMITTING {
 				t.Errorf("%v", a)
@@ -335,7 +340,8 @@ func TestBadReceiptsLogNothing(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
 		r, other := env.begin("t", "bank"), env.begin("t", "bank")
-		good, draining := r.receipts[0], r.prepare("shop")
+		good := r.receipts[0]
+		draining := r.prepare("shop")
 		_, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "shop"})
 		env.must(err)
 		at := func(name string) string { return env.forgeReceipt(name, r.id, r.run) }
@@ -416,7 +422,8 @@ func TestFailoverBeforeApplicationBranchesFinish(t *testing.T) {
 		r, released := env.begin("t", "bank", "shop", "shop"), env.begin("released", "shop")
 		env.dbs["shop"].SetBusy(true)
 		req := r.request()
-		req.Receipts, req.OwnReceipts = nil, r.receipts
+		req.Receipts = nil
+		req.OwnReceipts = r.receipts
 		env.awaitOutcome(env.submitAt(env.follower(), req), pb.Outcome_COMMIT)
 		env.dbs["bank"].Settle(r.receipts[0], true)
 		released.release(pb.Outcome_ABORT)
@@ -504,8 +511,12 @@ func TestApplicationBranchesOfALostHistory(t *testing.T) {
 		env.dbs["bank"].SetBusy(true)
 		gate.release()
 		env.awaitOutcome(end, pb.Outcome_COMMIT)
-		half, orphan, unlisted := env.begin("half", "bank", "shop"), env.begin("half", "bank"), undecided.prepare("bank")
-		sole, repeated, unsent := env.begin("sole", "bank"), env.begin("repeated", "bank", "bank"), env.begin("unsent", "bank")
+		half := env.begin("half", "bank", "shop")
+		orphan := env.begin("half", "bank")
+		unlisted := undecided.prepare("bank")
+		sole := env.begin("sole", "bank")
+		repeated := env.begin("repeated", "bank", "bank")
+		unsent := env.begin("unsent", "bank")
 		req = half.request()
 		req.Wait = pb.Wait_DECIDED
 		env.mustCommit(req)
@@ -600,8 +611,10 @@ func TestOwnBranchesAreDeliveredLater(t *testing.T) {
 		bank := env.participants["bank"]
 		r := env.begin("t", slices.Repeat([]string{"bank"}, fsm.MaxBranches)...)
 		bank.setLinkTo(0, refuse) // no inquiry settles them; until it is bound, the agent needs the link
-		req, start := r.request(), time.Now()
-		req.Receipts, req.OwnReceipts = nil, r.receipts
+		req := r.request()
+		start := time.Now()
+		req.Receipts = nil
+		req.OwnReceipts = r.receipts
 		env.mustCommit(req)
 		env.await(appdb.Committed, r.receipts[0])
 		took := time.Since(start)
@@ -620,7 +633,9 @@ func TestResultsOfALyingAgent(t *testing.T) {
 		l.describes(func(d *pb.DescribeResponse) { d.Kind = "mysql" })
 		env.must(l.register())
 		req := request("t", pb.Wait_DECIDED)
-		req.Run, req.Since, req.Receipts = "run00001", new(env.status().GetIndex()), []string{env.forgeReceipt("liar", "t", "run00001")}
+		req.Run = "run00001"
+		req.Since = new(env.status().GetIndex())
+		req.Receipts = []string{env.forgeReceipt("liar", "t", "run00001")}
 		type results = []*pb.SettleApplicationsResponse_Result
 		for want, answer := range map[string]results{
 			"0 results for 1":         nil,
@@ -654,7 +669,8 @@ func TestShareOfForgedReceipts(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{node: func(c *node.Config) { c.Limits.InFlight = 34 }})
-		honest, eve := env.begin("honest", "bank"), env.tenant("eve", 0)
+		honest := env.begin("honest", "bank")
+		eve := env.tenant("eve", 0)
 		forged := 0
 		env.waitUntil("eve is stopped", func() bool {
 			forged++

@@ -137,7 +137,8 @@ func TestRequestsDuringTheBacklog(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{node: func(c *node.Config) { c.CallTimeout = waitTimeout }}, "p")
-		p, c := env.participants["p"], env.client
+		p := env.participants["p"]
+		c := env.client
 		work := func(id string, wait pb.Wait) *pb.SubmitRequest { return request(id, wait, branch("p", add(id, 1))) }
 		requests := map[string]func(id string) (any, error){
 			"none":   func(string) (any, error) { return nil, nil },

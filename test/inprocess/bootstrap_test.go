@@ -16,7 +16,8 @@ func TestRepeatedBootstrap(t *testing.T) {
 		env.stopNode(0)
 		env.must(os.RemoveAll(env.members[0].cfg.Cluster.DataDir))
 		env.startNodes()
-		replica, c := env.members[0].node.Replica(), env.newClient(env.addresses()...)
+		replica := env.members[0].node.Replica()
+		c := env.newClient(env.addresses()...)
 		env.must(replica.Bootstrap(nil))
 		created := replica.Status().ClusterID
 		node := pb.NewMembershipClient(env.members[0].conn)

@@ -161,9 +161,12 @@ func TestUnhealthyParticipantIsContained(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{node: func(c *node.Config) {
-			c.Limits.Active, c.Limits.ActiveAtOne, c.Limits.Undelivered = 20, 10, 12
+			c.Limits.Active = 20
+			c.Limits.ActiveAtOne = 10
+			c.Limits.Undelivered = 12
 		}}, "sick", "well")
-		sick, number := env.participants["sick"], 0
+		sick := env.participants["sick"]
+		number := 0
 		submit := func(participants ...string) *pb.SubmitRequest {
 			number++
 			req := request(fmt.Sprint(number), pb.Wait_DECIDED)

@@ -23,9 +23,13 @@ func TestClientOfACopyStaysThere(t *testing.T) {
 		env.must(err)
 		state, _, err := backup.Read(bytes.NewReader(file))
 		env.must(err)
-		cfg, address := original.cfg, env.network.newAddress()
-		cfg.Advertise, cfg.Cluster.DataDir = original.address, filepath.Join(env.dir, "copy")
-		cfg.RPCListener, cfg.HTTPListener, cfg.Cluster.Listener = env.network.Listen(address), env.network.Listen(env.network.newAddress()), env.network.Listen(env.network.newAddress())
+		cfg := original.cfg
+		address := env.network.newAddress()
+		cfg.Advertise = original.address
+		cfg.Cluster.DataDir = filepath.Join(env.dir, "copy")
+		cfg.RPCListener = env.network.Listen(address)
+		cfg.HTTPListener = env.network.Listen(env.network.newAddress())
+		cfg.Cluster.Listener = env.network.Listen(env.network.newAddress())
 		env.must(backup.Restore(state, cfg.Cluster.DataDir, original.id, "test"))
 		restored, err := node.Start(cfg)
 		env.must(err)

@@ -131,7 +131,8 @@ func TestForgottenSubmittedBranch(t *testing.T) {
 			t.Parallel()
 			inVirtualTime(t, func(t *testing.T) {
 				env := newApplicationEnv(t, options{node: retainOneRecord})
-				bank, payload := env.dbs["bank"], []byte("payload")
+				bank := env.dbs["bank"]
+				payload := []byte("payload")
 				state := func() appdb.State { return bank.SubmittedBranch(payload).State }
 				env.transfer("before")
 				elapse(5 * time.Second) // the copy gets a watermark that covers it
@@ -173,7 +174,8 @@ func TestMovedAddressOfAnIdleDatabase(t *testing.T) {
 		bank := env.dbs["bank"]
 		for range 3 { // so the periodic survey cannot come in time by chance
 			elapse(37 * time.Second)
-			promoted, moved := bank.Copy(0), time.Now()
+			promoted := bank.Copy(0)
+			moved := time.Now()
 			bank.Redirect(promoted)
 			bank = &appdb.DB{Server: promoted, Conn: bank.Conn}
 
@@ -346,7 +348,8 @@ func TestSettingAcceptsOnlyNamedLosses(t *testing.T) {
 		env.wantLost("cache", "lost")
 
 		elapse(5 * time.Second)
-		restore, backedUp := env.dbs["cache"].Backup(), time.Now()
+		restore = env.dbs["cache"].Backup()
+		backedUp := time.Now()
 		commit("forgotten")
 		elapse(3 * time.Minute)
 		restore()
@@ -539,7 +542,8 @@ func TestRestoredClusterAdmitsOnlyTheServersThatHaveRunSince(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
 		env.transfer("safe")
-		restoreCluster, restoreBank := env.takeBackup(), env.dbs["bank"].Backup()
+		restoreCluster := env.takeBackup()
+		restoreBank := env.dbs["bank"].Backup()
 		env.transfer("unknown")
 
 		restoreBank()
@@ -563,7 +567,9 @@ func TestApplicationBranchesOfARestoredDatabase(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{node: func(c *node.Config) { c.Retention.Count = 1 }})
 		bank := env.dbs["bank"]
-		dropped, recorded, released := env.begin("dropped", "bank"), env.begin("recorded", "bank"), env.begin("released", "bank")
+		dropped := env.begin("dropped", "bank")
+		recorded := env.begin("recorded", "bank")
+		released := env.begin("released", "bank")
 		restore := bank.Backup()
 		for _, r := range []*testRun{dropped, recorded} {
 			env.mustCommit(r.request())

@@ -95,13 +95,20 @@ func newEnv(t testing.TB, o options, participants ...string) *testEnv {
 }
 
 func (env *testEnv) newMember(self cluster.Peer, peers []cluster.Peer) *member {
-	cfg, dial := node.DefaultConfig(), env.network.dialer(self.ID)
-	cfg.Logger, cfg.Dial, cfg.HTTPAdvertise = env.logs.logger(self.ID), []rpc.DialOption{rpc.WithDialer(dial)}, env.network.newAddress()
+	cfg := node.DefaultConfig()
+	dial := env.network.dialer(self.ID)
+	cfg.Logger = env.logs.logger(self.ID)
+	cfg.Dial = []rpc.DialOption{rpc.WithDialer(dial)}
+	cfg.HTTPAdvertise = env.network.newAddress()
 	host, _, _ := net.SplitHostPort(cfg.HTTPAdvertise)
 	cfg.Credentials = certs.For(auth.Node.Named(self.ID), host)
 	cfg.DrainTimeout = 2 * time.Second
 	c := &cfg.Cluster
-	c.NodeID, c.DataDir, c.Peers, c.Dial, c.Logger = self.ID, filepath.Join(env.dir, self.ID), peers, dial, cfg.Logger
+	c.NodeID = self.ID
+	c.DataDir = filepath.Join(env.dir, self.ID)
+	c.Peers = peers
+	c.Dial = dial
+	c.Logger = cfg.Logger
 	c.Fatal = func(err error) { env.t.Errorf("node %s: fatal: %v", self.ID, err) }
 	if env.options.node != nil {
 		env.options.node(&cfg)
@@ -114,7 +121,9 @@ func (env *testEnv) startNodes() {
 	env.t.Helper()
 	stopped := slices.DeleteFunc(slices.Clone(env.members), func(m *member) bool { return m.node != nil })
 	for _, m := range stopped {
-		m.cfg.Cluster.Listener, m.cfg.RPCListener, m.cfg.HTTPListener = env.network.Listen(m.raft), env.network.Listen(m.address), env.network.Listen(m.cfg.HTTPAdvertise)
+		m.cfg.Cluster.Listener = env.network.Listen(m.raft)
+		m.cfg.RPCListener = env.network.Listen(m.address)
+		m.cfg.HTTPListener = env.network.Listen(m.cfg.HTTPAdvertise)
 		m.conn = env.dial(m.address, auth.Admin)
 	}
 	var all sync.WaitGroup
@@ -132,7 +141,8 @@ func (env *testEnv) stopNode(i int) {
 	if err := errors.Join(m.node.Close(), m.conn.Close()); err != nil {
 		env.t.Logf("stop %s: %v", m.id, err)
 	}
-	m.node, m.conn = nil, nil
+	m.node = nil
+	m.conn = nil
 }
 
 // crashNode closes a node's connections before it stops the node, so that to the others it appears to crash.

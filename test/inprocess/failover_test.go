@@ -76,7 +76,8 @@ func TestLeaderLostUnderLoad(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "p", "q")
 		all := env.observe(&pb.WatchRequest{})
 		aborts := env.observe(&pb.WatchRequest{States: []pb.State{pb.State_STATE_ABORTED}, Participant: "q"})
-		start, alsoStart := all.awaitStart(), aborts.awaitStart()
+		start := all.awaitStart()
+		alsoStart := aborts.awaitStart()
 		l := load{env: env}
 		l.start(16)
 		// handOver checks that change passes the leadership on, so that no follower has to wait for a timeout.
@@ -187,7 +188,8 @@ func TestSubmitOutlivesItsLeader(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "p")
 		p := env.participants["p"]
 		for i, protocol := range []string{"gRPC", "HTTP", "gRPC", "HTTP"} {
-			leader, at := env.leader(), env.follower()
+			leader := env.leader()
+			at := env.follower()
 			if i < 2 {
 				at = leader
 			}

@@ -81,7 +81,8 @@ func TestLostHolds(t *testing.T) {
 		env.step("after a commit, but not after a rejected Submit", func() {
 			r := hold(env.begin("committed", "bank"))
 			rejected, accepted := r.request(branch("unknown", add("k", 1))), r.request()
-			rejected.Held, accepted.Held = true, true
+			rejected.Held = true
+			accepted.Held = true
 			env.wantError((<-env.submitAsync(rejected)).err, rpc.ReasonParticipantUnknown)
 			wantEnded(r, false)
 
@@ -94,7 +95,8 @@ func TestLostHolds(t *testing.T) {
 			greedy, modest := env.tenant("greedy", 0), env.tenant("modest", 0)
 			env.wantError(release(greedy, r.id, r.run), rpc.ReasonPermissionDenied)
 
-			tag, sameTag := receipt.RunTag(r.id+":"+r.run), "run00000"
+			tag := receipt.RunTag(r.id + ":" + r.run)
+			sameTag := "run00000"
 			for i := 0; receipt.RunTag("greedy-1:"+sameTag) != tag; i++ {
 				sameTag = fmt.Sprintf("run%08d", i)
 			}
@@ -112,7 +114,9 @@ func TestLostHolds(t *testing.T) {
 			}
 		})
 		env.step("after a failover", func() {
-			released, committed, alive := env.begin("released-before"), env.begin("committed-before", "bank"), hold(env.begin("alive"))
+			released := env.begin("released-before")
+			committed := env.begin("committed-before", "bank")
+			alive := hold(env.begin("alive"))
 			env.must(release(env.coordinator(0), released.id, released.run))
 			req := committed.request()
 			req.Held = true

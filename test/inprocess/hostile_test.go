@@ -120,11 +120,14 @@ func TestSecondClaimQuarantines(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{}, "seats")
-		l, clusterID := env.addLiar(), env.status().GetClusterId()
+		l := env.addLiar()
+		clusterID := env.status().GetClusterId()
 		nodes := pb.NewClusterClient(env.members[0].conn)
 		l.describes(func(d *pb.DescribeResponse) {
 			st, _ := nodes.Status(context.Background(), &pb.StatusRequest{})
-			d.ClusterId, d.Generation, d.Term = clusterID, st.GetGeneration(), 1<<40
+			d.ClusterId = clusterID
+			d.Generation = st.GetGeneration()
+			d.Term = 1 << 40
 		})
 		env.awaitAlert("quarantined", "liar")
 		env.crashNodes()
@@ -198,7 +201,8 @@ func TestRealSecondRestore(t *testing.T) {
 		env.waitUntil("an alert names t", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
 
 		unknown := proto.CloneOf(doubtful.messages("t")[0].(*pb.PrepareRequest))
-		unknown.Branch.Id, unknown.Branch.Attempt.Sequence = "unknown", 99
+		unknown.Branch.Id = "unknown"
+		unknown.Branch.Attempt.Sequence = 99
 		env.mustCommit(request("other", pb.Wait_COMPLETED, branch("doubtful", add("z", 1))))
 		if r, err := env.inquire(0, unknown); err != nil || r.GetOutcomes()[0].GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED {
 			t.Errorf("an attempt that the log lacks: %v, %v", r, err)
@@ -232,7 +236,8 @@ func TestSupersededNodesAbortNoUnknownID(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{}, "seats")
-		l, clusterID := env.addLiar(), env.status().GetClusterId()
+		l := env.addLiar()
+		clusterID := env.status().GetClusterId()
 		l.describes(func(d *pb.DescribeResponse) { d.ClusterId, d.Generation = clusterID, 2 })
 		env.awaitAlert("history_lost", "liar")
 		_, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "t"})
@@ -253,7 +258,8 @@ func TestClaimOfTheLastGeneration(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{})
-		l, clusterID := env.addLiar(), env.status().GetClusterId()
+		l := env.addLiar()
+		clusterID := env.status().GetClusterId()
 		l.describes(func(d *pb.DescribeResponse) { d.ClusterId, d.Generation = clusterID, math.MaxUint32 })
 		if a := env.awaitAlert("history_lost", "liar"); strings.Contains(a.GetAction(), "recover") || env.generation() != 1 {
 			t.Errorf("generation %d, alert %v", env.generation(), a)
@@ -296,7 +302,8 @@ func TestAnswersOfALiar(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{})
-		l, long := env.addLiar(), forgery+strings.Repeat("x", 4000)
+		l := env.addLiar()
+		long := forgery + strings.Repeat("x", 4000)
 		wantClean := func(what, text string) {
 			t.Helper()
 			if !strings.Contains(text, "FORGED") || strings.ContainsAny(text, "\n\x1b") || len(text) > 2048 {
@@ -326,7 +333,8 @@ func TestAnswersOfALiar(t *testing.T) {
 		l.answers(func(_ context.Context, response proto.Message) error {
 			switch r := response.(type) {
 			case *pb.PrepareResponse:
-				r.Vote, r.Reason = pb.Vote_VOTE_ABORTED, &pb.Reason{Code: pb.Reason_FAILED, Participant: "seats", Message: long}
+				r.Vote = pb.Vote_VOTE_ABORTED
+				r.Reason = &pb.Reason{Code: pb.Reason_FAILED, Participant: "seats", Message: long}
 			case *pb.SettleResponse:
 				r.Settled = pb.Settled_GIVEN_UP
 			}

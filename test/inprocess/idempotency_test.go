@@ -177,12 +177,16 @@ func TestIDUsedAgain(t *testing.T) {
 					node:        func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 1} },
 					participant: func(p *agent.Config) { p.ForgetEvery = c.forgetEvery },
 				}, "p", "q")
-				p, q, total := env.participants["p"], env.participants["q"], 0
+				p := env.participants["p"]
+				q := env.participants["q"]
+				total := 0
 				// useID runs the id until p is prepared, calls meanwhile, and then lets it commit or abort.
 				useID := func(commits bool, delta int, meanwhile func()) {
-					instead, want := error(nil), pb.Outcome_COMMIT
+					instead := error(nil)
+					want := pb.Outcome_COMMIT
 					if !commits {
-						instead, want = errors.New("injected failure"), pb.Outcome_ABORT
+						instead = errors.New("injected failure")
+						want = pb.Outcome_ABORT
 					}
 					gate := q.hold(prepare, instead)
 					end := env.submitAsync(request("again", pb.Wait_DECIDED, branch("p", add("x", delta)), branch("q", add("x", delta))))

@@ -31,7 +31,8 @@ import (
 // checkMemory fails if measure exceeds what a request may cost in each of five tries. Other goroutines disturb single tries.
 func checkMemory(t *testing.T, name string, requestBytes int, measure func() int) {
 	t.Helper()
-	least, allowed := math.MaxInt, 64<<10+10*requestBytes
+	least := math.MaxInt
+	allowed := 64<<10 + 10*requestBytes
 	for range 5 {
 		if least = min(least, measure()); least <= allowed {
 			return
@@ -78,7 +79,8 @@ func bytesField(number protowire.Number, content []byte) []byte {
 func longLists(message protoreflect.MessageDescriptor, count int, content []byte) map[string][]byte {
 	requests := map[string][]byte{}
 	for i := range message.Fields().Len() {
-		field, element := message.Fields().Get(i), slices.Clone(content)
+		field := message.Fields().Get(i)
+		element := slices.Clone(content)
 		if nested := field.Message(); nested != nil {
 			for name, request := range longLists(nested, count, content) {
 				requests[string(field.Name())+"."+name] = bytesField(field.Number(), request)
@@ -168,7 +170,8 @@ func TestMemoryOfDecodedRequests(t *testing.T) {
 		}
 		for _, count := range []int{400, 3000} {
 			// Find the shortest elements that are accepted. As a message, the content is unknown fields.
-			accepted, lists := map[string]bool{}, len(longLists(d.Input(), 1, nil))
+			accepted := map[string]bool{}
+			lists := len(longLists(d.Input(), 1, nil))
 			for size := 0; size < 20 && len(accepted) < lists; size++ {
 				for list, request := range longLists(d.Input(), count, bytes.Repeat([]byte{15 << 3, 0}, size)) {
 					if !accepted[list] && limit.Unmarshal(request, messageOf(d.Input())) == nil {

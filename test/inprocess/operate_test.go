@@ -24,7 +24,8 @@ func TestRetry(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
-			c.RetryMin, c.RetryMax = time.Minute, time.Hour
+			c.RetryMin = time.Minute
+			c.RetryMax = time.Hour
 		}}, "seats", "payments")
 		seats := env.participants["seats"]
 		for id, by := range map[string]*pb.RetryRequest{"by-id": {Id: "by-id"}, "by-participant": {Participant: "seats"}} {
@@ -106,7 +107,8 @@ func TestStatusThroughOneNode(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3})
-		leader, near := env.leader(), env.follower()
+		leader := env.leader()
+		near := env.follower()
 		far := env.follower(near)
 		for _, i := range []int{leader, far} {
 			env.network.set("client", env.members[i].address, refuse)

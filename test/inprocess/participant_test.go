@@ -190,13 +190,16 @@ func (p *testParticipant) running() bool { return p.data() != nil }
 
 // start opens the store and serves.
 func (p *testParticipant) start() {
-	env, log := p.env, p.env.logs.logger(p.name)
+	env := p.env
+	log := p.env.logs.logger(p.name)
 	env.t.Helper()
 	store, err := kv.Open(env.ctx(), kv.Options{Name: p.name, Dir: p.path, Work: kv.Operations, Logger: agent.Slog(log), Fatal: func(err error) { env.t.Errorf("participant %s: fatal: %v", p.name, err) }})
 	env.must(err)
 	cfg := agent.DefaultConfig()
 	var stopped atomic.Bool
-	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p, &stopped}, log
+	cfg.Name = p.name
+	cfg.ResourceManager = hookedStore{store, p, &stopped}
+	cfg.Logger = log
 	cfg.Metrics = prometheus.NewRegistry()
 	for _, change := range []func(*agent.Config){env.options.participant, p.change} {
 		if change != nil {
@@ -206,7 +209,8 @@ func (p *testParticipant) start() {
 	creds := certs.For(auth.Participant.Named(cfg.Name))
 	nodes, err := client.New(env.addresses(), rpc.WithCredentials(creds), rpc.WithDialer(env.network.dialer(p.name)))
 	env.must(err)
-	cfg.Credentials, cfg.Cluster = creds, nodes
+	cfg.Credentials = creds
+	cfg.Cluster = nodes
 	cfg.Guard = access.NewGuard(creds.Self().Identity, creds, log)
 	cfg.Guard.Leader = nodes // without its interceptor, so that tests can call a participant that restarts in a partition
 	server, err := agent.Open(env.ctx(), cfg)

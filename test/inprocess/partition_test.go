@@ -63,7 +63,8 @@ func TestParticipantInDoubt(t *testing.T) {
 				t.Errorf("the read waited for %q", e.Txn)
 			}
 			younger := doubtful.messages("c")[0].(*pb.PrepareRequest)
-			younger.Branch.Id, younger.Branch.Attempt.Sequence = "younger", younger.Branch.Attempt.Sequence+1000
+			younger.Branch.Id = "younger"
+			younger.Branch.Attempt.Sequence = younger.Branch.Attempt.Sequence + 1000
 			younger.Priority = younger.Branch.Attempt
 			v, err := doubtful.directClient().Prepare(env.ctx(), younger)
 			if err != nil || v.GetVote() != pb.Vote_VOTE_ABORTED || v.GetReason().GetCode() != pb.Reason_CONFLICT {
@@ -76,7 +77,8 @@ func TestParticipantInDoubt(t *testing.T) {
 		})
 		env.step("there is no quorum", func() {
 			commitWithout("d")
-			open, survivor := env.participants["open"], env.follower()
+			open := env.participants["open"]
+			survivor := env.follower()
 			gate := open.hold(prepare, nil)
 			undecided := env.submitAsync(request("undecided", pb.Wait_DECIDED, branch("open", add("x-undecided", 1))))
 			env.waitUntil("the survivor has applied both", func() bool {
@@ -148,7 +150,8 @@ func TestLeaderCutOff(t *testing.T) {
 		// A follower retries a forwarded call as soon as another node leads, without waiting for a connection
 		// timeout.
 		env.step("it hangs", func() {
-			leader, follower := env.leader(), env.follower()
+			leader := env.leader()
+			follower := env.follower()
 			gate := p.hold(prepare, nil)
 			end := env.submitAt(follower, add1("forwarded"))
 			env.waitUntil("it runs", gate.occupied)

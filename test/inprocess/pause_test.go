@@ -48,7 +48,9 @@ func TestPauseHoldsOnlyItsCommits(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{nodes: 3})
-		interactive, mixed, released := env.begin("interactive", "bank", "shop"), env.begin("mixed", "bank"), env.begin("released", "bank")
+		interactive := env.begin("interactive", "bank", "shop")
+		mixed := env.begin("mixed", "bank")
+		released := env.begin("released", "bank")
 		resume := env.pause("bank")
 		held := []<-chan submitResult{env.submitAsync(interactive.request()), env.submitAsync(mixed.request(branch("seats", add("k", 1))))}
 
@@ -65,7 +67,8 @@ func TestPauseHoldsOnlyItsCommits(t *testing.T) {
 		env.wantError(resume(), rpc.ReasonConflictingState, "discard")
 
 		leader := env.leader()
-		count, seconds := env.metric(leader, "concordat_pauses_total", "resumed"), env.metric(leader, "concordat_pause_duration_seconds_sum", "resumed")
+		count := env.metric(leader, "concordat_pauses_total", "resumed")
+		seconds := env.metric(leader, "concordat_pause_duration_seconds_sum", "resumed")
 		if count != 1 || seconds < 1 {
 			t.Errorf("the metrics have %v pauses of %v s", count, seconds)
 		}
@@ -113,7 +116,8 @@ func TestResumeFailsUnlessThePauseHasLasted(t *testing.T) {
 		env := newApplicationEnv(t, options{nodes: 3})
 
 		env.step("its caller is late, and commits go on at the limit", func() {
-			resume, began := env.pause("bank"), time.Now()
+			resume := env.pause("bank")
+			began := time.Now()
 			env.transfer("held")
 			if waited := time.Since(began); waited < 4*time.Second || waited > 6*time.Second {
 				t.Errorf("the commit has waited for %s", waited)
@@ -138,7 +142,8 @@ func TestResumeFailsUnlessThePauseHasLasted(t *testing.T) {
 			env.transfer("healed")
 		})
 		env.step("the leader crashes, and the held transactions go on", func() {
-			r, resume := env.begin("resubmitted", "bank", "shop"), env.pause("bank")
+			r := env.begin("resubmitted", "bank", "shop")
+			resume := env.pause("bank")
 			result := env.submitAsync(r.request())
 			elapse(100 * time.Millisecond)
 			env.crashLeader()
@@ -216,7 +221,8 @@ func TestPauseNeedsItsGrant(t *testing.T) {
 			_, err := pb.NewBackupsClient(conn).CreatePoint(env.ctx(), &pb.CreatePointRequest{Exclude: []string{"seats"}})
 			return err
 		}
-		report, job := env.connectAs(auth.Client.Named("report")), env.connectAs(auth.Backup.Named("job"))
+		report := env.connectAs(auth.Client.Named("report"))
+		job := env.connectAs(auth.Backup.Named("job"))
 
 		env.step("a client", func() {
 			env.wantError(pause(report, 0, "bank"), rpc.ReasonPermissionDenied, "--pause")
@@ -258,7 +264,8 @@ func TestPausesTakeATenthOfTheTime(t *testing.T) {
 		env.must(err)
 
 		// It never resumes, and asks many times at once.
-		greedy, began := pb.NewClusterClient(env.connectAs(auth.Client.Named("greedy"))), time.Now()
+		greedy := pb.NewClusterClient(env.connectAs(auth.Client.Named("greedy")))
+		began := time.Now()
 		ctx, stop := context.WithCancel(env.ctx())
 		defer stop()
 		for range 10 {

@@ -68,7 +68,8 @@ func TestServerWithAStampIsLeftAlone(t *testing.T) {
 		db := &configuredDB{DB: env.dbs["cache"], acceptsLoss: true}
 		cache := env.addParticipant("cache", func(c *agent.Config) { c.ResourceManager = db })
 
-		interactive, payload := env.begin("interactive", "cache"), &pb.Branch{Participant: "cache", Payload: []byte("work")}
+		interactive := env.begin("interactive", "cache")
+		payload := &pb.Branch{Participant: "cache", Payload: []byte("work")}
 		slow := env.participants["seats"].hold(prepare, nil)
 		submitted := env.submitAsync(request("submitted", pb.Wait_COMPLETED, payload, branch("seats", add("k", 1))))
 		env.waitUntil("the payload is prepared", func() bool { return env.dbs["cache"].SubmittedBranch(payload.GetPayload()).State == appdb.Prepared })
@@ -169,7 +170,9 @@ func TestAbandonedStamp(t *testing.T) {
 		}
 
 		env.step("the next leader has it removed within seconds", func() {
-			leader, reached, crashed := env.leader(), make(chan struct{}), make(chan struct{})
+			leader := env.leader()
+			reached := make(chan struct{})
+			crashed := make(chan struct{})
 			db.interrupt.Store(new(func() { close(reached); <-crashed }))
 			go pb.NewBackupsClient(env.members[leader].conn).CreatePoint(env.ctx(), &pb.CreatePointRequest{Exclude: []string{"seats"}})
 			<-reached

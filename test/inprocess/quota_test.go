@@ -50,7 +50,8 @@ func TestShareOfTransactions(t *testing.T) {
 				}
 				env := newEnv(t, o, "p")
 				entry := func() int { return max(env.follower(), 0) }
-				gate, ann := env.participants["p"].hold(prepare, nil), env.tenant("ann", entry())
+				gate := env.participants["p"].hold(prepare, nil)
+				ann := env.tenant("ann", entry())
 				awaitUnfinished := func(want int) {
 					env.waitUntil(fmt.Sprint(want, " are unfinished"), func() (reached bool) {
 						env.view(env.leader(), func(m *fsm.Machine) { reached = m.UnfinishedCount() == want })
@@ -93,10 +94,12 @@ func TestShareOfCalls(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "slow", "p")
-		gate, follower := env.participants["slow"].hold(prepare, nil), env.follower()
+		gate := env.participants["slow"].hold(prepare, nil)
+		follower := env.follower()
 		defer gate.release()
 		ann, bob := env.tenant("ann", follower), env.tenant("bob", follower)
-		ctx, errs := env.ctx(), make(chan error, rpc.DefaultMaxStreams)
+		ctx := env.ctx()
+		errs := make(chan error, rpc.DefaultMaxStreams)
 		for range rpc.DefaultMaxStreams {
 			go func() {
 				_, err := ann.Submit(ctx, request("ann-1", pb.Wait_DECIDED, branch("slow", add("x", 1))))

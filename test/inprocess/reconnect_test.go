@@ -151,7 +151,8 @@ func TestRateOfNewConnections(t *testing.T) {
 			t.Parallel()
 			inVirtualTime(t, func(t *testing.T) {
 				env := newReconnectEnv(t)
-				before, start := env.db.connections.Load(), time.Now()
+				before := env.db.connections.Load()
+				start := time.Now()
 				env.repeatUntil(func() { test.action(env) }, func() bool { return time.Since(start) >= time.Minute })
 
 				n := env.db.connections.Load() - before
@@ -177,7 +178,8 @@ func TestOverloadedServerGetsFewConnections(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
 				env := newReconnectEnv(t)
 				env.db.connectsSlowly.Store(true)
-				before, start := env.db.connections.Load(), time.Now()
+				before := env.db.connections.Load()
+				start := time.Now()
 				env.repeatUntil(func() { symptom(env) }, func() bool { return time.Since(start) >= time.Minute })
 
 				if n := env.db.connections.Load() - before; n < 4 || n > 8 {

@@ -122,7 +122,8 @@ func TestOtherIncarnation(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{}, "p")
-		p, commits := env.participants["p"], 0
+		p := env.participants["p"]
+		commits := 0
 		submit := func(wait pb.Wait) *pb.SubmitRequest {
 			commits++
 			return request(fmt.Sprintf("b%d", commits), wait, branch("p", add("x", 1)))
@@ -192,7 +193,8 @@ func TestAddressGoesToAnotherParticipant(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "p")
-		p, stranger := env.participants["p"], env.newParticipant("q", nil)
+		p := env.participants["p"]
+		stranger := env.newParticipant("q", nil)
 		p.stop()
 		stranger.address = p.address
 		stranger.start()
@@ -243,7 +245,8 @@ func TestStaleEndpoint(t *testing.T) {
 			t.Parallel()
 			inVirtualTime(t, func(t *testing.T) {
 				env := newEnv(t, options{node: func(c *node.Config) { c.AlertAfter = 100 * time.Millisecond }}, "p")
-				p, stranger := env.participants["p"], newStranger(env)
+				p := env.participants["p"]
+				stranger := newStranger(env)
 				stranger.address = p.address
 				p.restartAt(env.network.newAddress())
 				env.register("p", p, true)

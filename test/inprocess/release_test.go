@@ -51,7 +51,8 @@ func TestShareOfReleasedBranches(t *testing.T) {
 		resume := sync.OnceFunc(func() { close(db.open) })
 		defer resume()
 		release := func(caller pb.CoordinatorClient, id string) {
-			req, forged := &pb.ReleaseRequest{Id: id, Run: "run00001"}, env.forgeReceipt("bank", id, "run00001")
+			req := &pb.ReleaseRequest{Id: id, Run: "run00001"}
+			forged := env.forgeReceipt("bank", id, "run00001")
 			for i := range fsm.MaxBranches {
 				req.Receipts = append(req.Receipts, fmt.Sprintf("%s%02x", forged[:len(forged)-2], i))
 			}

@@ -93,7 +93,8 @@ func TestReportsNameTheirDatabases(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
-		caller, declined := env.coordinator(0), &pb.Report{Failure: pb.Report_APPLICATION_ERROR}
+		caller := env.coordinator(0)
+		declined := &pb.Report{Failure: pb.Report_APPLICATION_ERROR}
 		release := func(id string, participants ...string) {
 			run := env.begin(id, participants...).request()
 			_, err := caller.Release(env.ctx(), &pb.ReleaseRequest{Id: id, Run: run.GetRun(), Since: run.Since, Receipts: run.GetReceipts()})
@@ -155,7 +156,8 @@ func TestAbandonedRunsAreListed(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
-		web, failed := env.tenant("web", 0), &pb.ListReportsRequest{Failed: true}
+		web := env.tenant("web", 0)
+		failed := &pb.ListReportsRequest{Failed: true}
 
 		env.step("a run is listed once, however many branches it has left", func() {
 			r := env.begin("web-1")
@@ -184,7 +186,8 @@ func TestOutage(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
-		honest, other := env.coordinator(0), env.tenant("other", 0) // the first is operator/admin, like mustCommit
+		honest := env.coordinator(0) // operator/admin, like mustCommit
+		other := env.tenant("other", 0)
 
 		ids := 0
 		newID := func(prefix string) string { ids++; return fmt.Sprint(prefix, "-", ids) }

@@ -42,7 +42,10 @@ func TestEvidenceOfASplitIsKept(t *testing.T) {
 			env.dbs["bank"].Settle(r.prepare("bank"), true)
 			return r
 		}
-		released, abandoned, unlisted, aborted := commitByHand("released"), commitByHand("abandoned"), commitByHand("unlisted"), commitByHand("aborted")
+		released := commitByHand("released")
+		abandoned := commitByHand("abandoned")
+		unlisted := commitByHand("unlisted")
+		aborted := commitByHand("aborted")
 		elapse(markerPasses)
 		if a := env.alert("split", "bank"); a != nil || env.markers("bank") != 4 {
 			t.Fatalf("before the decisions: %v, %d markers", a, env.markers("bank"))

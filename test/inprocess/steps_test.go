@@ -73,7 +73,8 @@ func (env *testEnv) submitAt(i int, r *pb.SubmitRequest) <-chan submitResult {
 }
 
 func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, error)) <-chan submitResult {
-	ctx, c := env.ctx(), make(chan submitResult, 1)
+	ctx := env.ctx()
+	c := make(chan submitResult, 1)
 	go func() {
 		a, err := call(ctx)
 		c <- submitResult{a, err}
@@ -193,7 +194,8 @@ func (env *testEnv) mustTimeOut(participant string, branches ...*pb.Branch) *pb.
 // wantNoLogEntries checks that f appends nothing to the log but the two entries of each audit record.
 func (env *testEnv) wantNoLogEntries(f func()) {
 	env.t.Helper()
-	index, records := env.idleIndex(), env.newestAudit().GetNumber()
+	index := env.idleIndex()
+	records := env.newestAudit().GetNumber()
 	f()
 	if now := env.idleIndex(); now != index+2*(env.newestAudit().GetNumber()-records) {
 		env.t.Errorf("the log went from %d to %d", index, now)

@@ -69,7 +69,8 @@ func FuzzWire(f *testing.F) {
 		f.Add(random)
 	}
 
-	runs, results := 0, map[string]int{}
+	runs := 0
+	results := map[string]int{}
 	f.Fuzz(func(t *testing.T, data []byte) {
 		runs++
 		inVirtualTime(t, func(t *testing.T) {
@@ -117,7 +118,8 @@ func newWireEnv(t *testing.T, results map[string]int) *wireEnv {
 	}
 	env.node, env.solo = dial(env.members[0].address, auth.Admin), dial(solo.address, auth.Node.Named("n1"))
 	env.view(0, func(m *fsm.Machine) { env.cluster = m.ClusterID() })
-	env.incarnation, env.endpoint = identity.Incarnation, env.participants["p"].address
+	env.incarnation = identity.Incarnation
+	env.endpoint = env.participants["p"].address
 	for _, file := range []protoreflect.FileDescriptor{pb.File_concordat_v1_coordinator_proto, pb.File_concordat_v1_participant_proto, pb.File_concordat_v1_kv_proto} {
 		for i := range file.Services().Len() {
 			methods := file.Services().Get(i).Methods()
@@ -134,7 +136,8 @@ func (env *wireEnv) send(c wireCall) rpc.ErrorReason {
 	env.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), wireTimeout)
 	defer cancel()
-	began, err := time.Now(), error(nil)
+	began := time.Now()
+	err := error(nil)
 	if r, ok := c.request.(*pb.WatchRequest); ok {
 		stream, failed := pb.NewCoordinatorClient(env.node).Watch(ctx, r)
 		if err = failed; err == nil {
@@ -154,7 +157,8 @@ func (env *wireEnv) send(c wireCall) rpc.ErrorReason {
 	if err == nil {
 		return ""
 	}
-	s, e := status.Convert(err), rpc.FromError(err)
+	s := status.Convert(err)
+	e := rpc.FromError(err)
 	typed := slices.ContainsFunc(s.Details(), func(d any) bool {
 		info, ok := d.(*errdetails.ErrorInfo)
 		return ok && info.GetDomain() == rpc.ErrorDomain && info.GetReason() == string(e.Reason)
@@ -208,7 +212,8 @@ type wireGenerator struct {
 
 func (m *wireGenerator) byte() (b byte) {
 	if len(m.data) > 0 {
-		b, m.data = m.data[0], m.data[1:]
+		b = m.data[0]
+		m.data = m.data[1:]
 	}
 	return b
 }
@@ -229,20 +234,32 @@ func (m *wireGenerator) call() wireCall {
 	// Make most messages nearly valid, which random bytes rarely are.
 	switch r := c.request.(type) {
 	case *pb.SubmitRequest:
-		r.Id, r.Wait = proto.String(m.pick("a", "b", "c", "d", "")), pb.Wait(m.byte()%2)
+		r.Id = proto.String(m.pick("a", "b", "c", "d", ""))
+		r.Wait = pb.Wait(m.byte() % 2)
 		r.Timeout = durationpb.New(time.Duration(50+m.byte()) * time.Millisecond)
-		r.Branches, r.Run, r.Receipts, r.OwnReceipts = []*pb.Branch{{Participant: "p", Payload: m.payload()}}, "", nil, nil
+		r.Branches = []*pb.Branch{{Participant: "p", Payload: m.payload()}}
+		r.Run = ""
+		r.Receipts = nil
+		r.OwnReceipts = nil
 	case *pb.ResolveRequest:
-		r.Id, r.GiveUp, r.Run, r.Acknowledge = m.pick("a", "b"), nil, "", true
+		r.Id = m.pick("a", "b")
+		r.GiveUp = nil
+		r.Run = ""
+		r.Acknowledge = true
 	case *pb.ReleaseRequest:
-		r.Run, r.Receipts = "run00001", nil
+		r.Run = "run00001"
+		r.Receipts = nil
 	case *pb.PrepareRequest:
-		r.Payload, r.BudgetMs, r.Priority = m.payload(), uint32(m.byte()), &pb.Attempt{Generation: 1, Term: 1, Sequence: 1}
+		r.Payload = m.payload()
+		r.BudgetMs = uint32(m.byte())
+		r.Priority = &pb.Attempt{Generation: 1, Term: 1, Sequence: 1}
 		r.Fence, r.Branch = m.fence(), m.branch(r.GetPayload())
 	case *pb.CommitRequest:
-		r.Fence, r.Branch = m.fence(), m.branch(m.payload())
+		r.Fence = m.fence()
+		r.Branch = m.branch(m.payload())
 	case *pb.RollbackRequest:
-		r.Fence, r.Branch = m.fence(), m.branch(m.payload())
+		r.Fence = m.fence()
+		r.Branch = m.branch(m.payload())
 	}
 	return c
 }
@@ -264,7 +281,8 @@ func (m *wireGenerator) branch(payload []byte) *pb.BranchRef {
 func (m *wireGenerator) fill(msg protoreflect.Message, depth int) {
 	fields := msg.Descriptor().Fields()
 	for i := range fields.Len() {
-		field, n := fields.Get(i), int(m.byte())
+		field := fields.Get(i)
+		n := int(m.byte())
 		switch {
 		case n < 24 || depth > 4:
 		case field.IsMap():

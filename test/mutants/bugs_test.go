@@ -29,7 +29,7 @@ var bugs = []bug{
 		overlay.Replace("fsm/query.go", `t.Attempt != a && !superseded ||`, `t.Attempt != a && !superseded && !mutants.On("stands-by-id") ||`),
 	}},
 	{"snapshot-forgets-attempts", "P3", "a snapshot leaves out which attempts began", []overlay.Edit{
-		overlay.After("fsm/snapshot.go", `s.attempts, s.audit = slices.Clone(m.attempts), slices.Clone(m.audit)`, `if mutants.On("snapshot-forgets-attempts") { s.attempts = attemptSet{} }`),
+		overlay.After("fsm/snapshot.go", `s.attempts = slices.Clone(m.attempts)`, `if mutants.On("snapshot-forgets-attempts") { s.attempts = attemptSet{} }`),
 	}},
 	{"last-decision-wins", "P4", "a Decide(ABORT) changes a transaction that is decided to commit", []overlay.Edit{
 		overlay.Replace("node/internal/twophase/driver.go", `		d.decision = &Decision{Reason: reason}
@@ -53,7 +53,7 @@ var bugs = []bug{
 		overlay.Replace("node/internal/twophase/outcome.go", `	case fsm.NeverBegun:`, `		if mutants.On("undecided-is-abort") { o.Answer = pb.BranchOutcome_ABORT }; case fsm.NeverBegun:`),
 	}},
 	{"follower-says-never", "P7", "a follower that does not know an attempt says that it never began", []overlay.Edit{
-		overlay.Before("node/internal/twophase/outcome.go", "if leads {\n\t\t\to.Answer, o.Finished = v", `if mutants.On("follower-says-never") { o.Answer = pb.BranchOutcome_ABORT; break }`),
+		overlay.Before("node/internal/twophase/outcome.go", "if leads {\n\t\t\to.Answer = v", `if mutants.On("follower-says-never") { o.Answer = pb.BranchOutcome_ABORT; break }`),
 	}},
 	{"floor-too-high", "P8", "the floor is above attempts that are still PREPARING", []overlay.Edit{
 		overlay.Before("node/internal/twophase/attempts.go", `return a.lowest(&a.open)`, `if mutants.On("floor-too-high") { next := a.Last(); next.Sequence++; return next }`),

@@ -19,10 +19,13 @@ func TestAdmission(t *testing.T) {
 	buildFirst(t, languageNames()...)
 	engines := servers()
 
-	changing, stable := make([]*Database, len(engines)), make([]*Database, len(engines))
+	changing := make([]*Database, len(engines))
+	stable := make([]*Database, len(engines))
 	Concurrently(len(engines), func(i int) {
-		server, name := StartServer(t, engines[i]), string(engines[i])
-		changing[i], stable[i] = server.NewDatabase(t, name+"-changing"), server.NewDatabase(t, name+"-stable")
+		server := StartServer(t, engines[i])
+		name := string(engines[i])
+		changing[i] = server.NewDatabase(t, name+"-changing")
+		stable[i] = server.NewDatabase(t, name+"-stable")
 	})
 	if t.Failed() {
 		t.FailNow()
@@ -62,7 +65,9 @@ var admissionCases = []Case{
 	// This is here because it stops every commit of its server for a moment. It comes first because it allows no retry,
 	// and after a new epoch the receipts that the pool remembers cause one.
 	{Name: "cluster/a caller accepts that its branch is busy, because the agent is committing it", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
-		x, busy, waits := c.Row("a"), c.Event("the branch is busy"), c.Event("the caller waits for the agent")
+		x := c.Row("a")
+		busy := c.Event("the branch is busy")
+		waits := c.Event("the caller waits for the agent")
 		p := proxy(c, on{submit: func(n int, request *Message) *Message {
 			if n == 1 {
 				c.Go(func() { commitSlowly(c, request.Field("id"), func() { busy.Set(); waits.Wait() }) })
@@ -110,7 +115,8 @@ var admissionCases = []Case{
 		})
 	}},
 	{Name: "L16/a server that is not admitted yet commits nothing in one phase", Layer: DatabaseRule, Run: func(c *C) {
-		x, p := c.Row("a"), proxy(c, nil)
+		x := c.Row("a")
+		p := proxy(c, nil)
 		once := p.with(InOnePhase(x.Exec(1)).With("max_retries", 0))
 		c.Script(once).OK().Phases(1) // PostgreSQL's libraries now know a receipt, and will skip name_branch
 
@@ -160,7 +166,8 @@ var admissionCases = []Case{
 		})
 	}},
 	{Name: "L6/the session stays usable after a server that is not admitted has refused its branch", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
-		x, id := c.Row("strict"), Outside(session(c, "strict"))
+		x := c.Row("strict")
+		id := Outside(session(c, "strict"))
 		before := c.Script(id).OK(Any).Last()
 
 		admit := suspendAdmission(c)
@@ -174,7 +181,8 @@ var admissionCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L5/the first write after a restart needs no retry", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
-		x, id := c.Row("strict"), session(c, "strict")
+		x := c.Row("strict")
+		id := session(c, "strict")
 		old := c.Transaction(x.Exec(1), id).OK(Any).Last() // the library remembers this receipt
 
 		suspendAdmission(c)()
@@ -239,7 +247,9 @@ func meetsDrain(c *C) {
 	c.Must(err)
 	defer admin.Close()
 
-	waits, drained, mayReopen := c.Event("the drain waits"), c.Event("the database is drained"), c.Event("the drain may end")
+	waits := c.Event("the drain waits")
+	drained := c.Event("the database is drained")
+	mayReopen := c.Event("the drain may end")
 	drain := schema.Drain{
 		Timeout: caseTimeout,
 		OnWait:  func([]string) { waits.Set() },
@@ -338,7 +348,8 @@ func commitsInARetry(c *C, p *nodeProxy, form form, first ...Step) {
 
 // admitAfter calls admit when n transactions have arrived, so that they share the wait for the leader.
 func admitAfter(c *C, n int, admit func()) (arrivals chan<- struct{}, admitted *Event) {
-	arrived, admitted := make(chan struct{}, n), c.Event("the server is admitted")
+	arrived := make(chan struct{}, n)
+	admitted = c.Event("the server is admitted")
 	c.Go(func() {
 		defer admitted.Set()
 		for range n {
@@ -361,7 +372,8 @@ func suspendAdmission(c *C) (admit func()) {
 	row, published := "concordat.participant", "concordat.owner"
 	if !c.Engine.IsPostgres() {
 		prefix := "concordat_" + c.A.Name + ".concordat_"
-		row, published = prefix+"participant", prefix+"owner"
+		row = prefix + "participant"
+		published = prefix + "owner"
 	}
 	owner := func() string { return c.A.Column(c, "SELECT owner FROM "+published)[0] } // it contains the epoch
 	oldOwner := owner()

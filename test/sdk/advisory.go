@@ -14,7 +14,9 @@ func advisoryLockIsTaken(c *C, db *Database, key string) bool {
 
 // keepsOuterLock runs transactions on a connection that has a session lock already. Their own locks end, and that one stays.
 func keepsOuterLock(c *C, onOneConnection func(steps ...Step) Result) {
-	y, outer, inner := c.Row("b"), Unique(""), Unique("")
+	y := c.Row("b")
+	outer := Unique("")
+	inner := Unique("")
 	held := Query("b", "SELECT string_agg(objid::text, ' ') FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
 	stillTaken := c.Then(func() {
 		c.Check(advisoryLockIsTaken(c, c.B, inner), "the transaction's own lock has passed for an older one")

@@ -58,7 +58,9 @@ var sessionLockCases = []Case{
 	}},
 	{Name: "L6/a function's session lock stays on its connection in PostgreSQL, as the guide says", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
-		hidden, own, x := Unique(""), Unique(""), c.Row("strict")
+		hidden := Unique("")
+		own := Unique("")
+		x := c.Row("strict")
 		inStrict := func(function string) Step { return advisory(function, own).With("db", "strict") }
 
 		c.Request(Query("strict", "SELECT take_lock("+hidden+")"), x.Exec(1)).OK()
@@ -70,7 +72,8 @@ var sessionLockCases = []Case{
 		sessionLockIsFreed(c, hidden)
 	}},
 	{Name: "L6/a statement's transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, y := Unique(""), c.Row("b")
+		key := Unique("")
+		y := c.Row("b")
 		lock := advisory("xact_lock", key)
 
 		lastsUntilCommit(c, c.B, key, Begin("b", lock))
@@ -85,7 +88,9 @@ var sessionLockCases = []Case{
 		run.Commit(1)
 	}},
 	{Name: "L6/a function's transaction lock lasts until the global commit only in a branch that writes", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, function, y := Unique(""), Unique("lock_order"), c.Row("b")
+		key := Unique("")
+		function := Unique("lock_order")
+		y := c.Row("b")
 		c.B.Define(c, "CREATE FUNCTION "+function+"() RETURNS text LANGUAGE sql AS 'SELECT pg_advisory_xact_lock("+key+")::text'")
 		lock := Begin("b", Query("b", "SELECT "+function+"()"))
 
@@ -117,7 +122,8 @@ var sessionLockCases = []Case{
 		lastsUntilCommit(c, c.B, key, Query("b", "SELECT pg_try_advisory_lock("+key+")::text"), unlock)
 	}},
 	{Name: "L6/a session lock outlasts rollbacks to savepoints", On: onPostgres, Run: func(c *C) {
-		key, y := Unique(""), c.Row("b")
+		key := Unique("")
+		y := c.Row("b")
 		lock, unlock := advisory("lock", key), advisory("unlock", key)
 
 		for _, steps := range [][]Step{
@@ -145,7 +151,8 @@ var sessionLockCases = []Case{
 		c.Check(strings.Join(numbers, " ") == "1 2 3 4", "the numbers are %q", numbers)
 	}},
 	{Name: "L6/a session lock that cannot last until the global commit fails the run, and is released", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
-		key, y := Unique(""), c.Row("b")
+		key := Unique("")
+		y := c.Row("b")
 		lock, unlock := advisory("lock", key), advisory("unlock", key)
 
 		for _, refused := range []struct {
@@ -167,7 +174,8 @@ var sessionLockCases = []Case{
 		}
 	}},
 	{Name: "L6/a failed request releases its session locks", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		key, y := Unique(""), c.Row("b")
+		key := Unique("")
+		y := c.Row("b")
 		locked := []Step{advisory("lock", key), y.Add(1)}
 
 		for _, rest := range [][]Step{{Fail(500)}, {advisory("unlock", key), Fail(500)}, {Try(c.Replies(500, "failed rollback-only")), advisory("unlock", key)}} {
@@ -190,7 +198,8 @@ var sessionLockCases = []Case{
 	}},
 
 	{Name: "H3/a session lock of one call lasts until the hold commits", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, y := Unique(""), c.Row("b")
+		key := Unique("")
+		y := c.Row("b")
 		lock, unlock := advisory("lock", key), advisory("unlock", key)
 		stillTaken := c.Then(func() { c.Check(advisoryLockIsTaken(c, c.B, key), "the lock has ended with its call") })
 

@@ -479,7 +479,8 @@ func (w *workload) transact() {
 	}
 	if oneIn(8) {
 		e := entry{name: p.newName()}
-		p.entries, p.traits["with a payload"] = append(p.entries, e), true
+		p.entries = append(p.entries, e)
+		p.traits["with a payload"] = true
 		steps = append(steps, Payload(kv, fmt.Sprintf(`{"ops": [{"op": "add", "key": %q, "delta": 1}]}`, e.name)))
 	}
 	p.traits["by a caller in "+caller.language] = true
@@ -488,15 +489,18 @@ func (w *workload) transact() {
 		transaction = transaction.With("timeout", longestTimeout)
 	}
 	if oneIn(3) {
-		p.id, p.traits["with a chosen id"] = IDPrefix+p.name, true
+		p.id = IDPrefix + p.name
+		p.traits["with a chosen id"] = true
 		transaction = transaction.With("id", p.id)
 	}
 	var mu sync.Mutex
 	try := func(int) {
-		client, deadline := w.client, 2*longestTimeout
+		client := w.client
+		deadline := 2 * longestTimeout
 		switch seed.Rand.IntN(40) {
 		case 0:
-			client, deadline = w.mute, time.Second
+			client = w.mute
+			deadline = time.Second
 		case 1, 2, 3, 4:
 			deadline = time.Millisecond + upTo(200*time.Millisecond) // may end during a call or the Submit
 		}
@@ -577,7 +581,8 @@ func (w *workload) violation(p *plan, found map[string]int) string {
 			return "it is partly applied"
 		}
 	}
-	verdicts, id := map[string]int{}, p.id
+	verdicts := map[string]int{}
+	id := p.id
 	for _, r := range p.reports {
 		if verdicts[verdict(r)]++; verdict(r) == "unknown-outcome" {
 			id = r.Error.ID

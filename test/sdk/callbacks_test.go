@@ -21,14 +21,16 @@ func advanceOutcomeClock(c *C, run *Run) {
 	var definition, clock, advanced string
 	if c.Engine.IsPostgres() {
 		definition = c.A.Column(c, "SELECT pg_get_functiondef('concordat.branch_outcome'::regproc)")[0]
-		clock, advanced = "clock_timestamp()", " + starts_with(branch, '"+run.ID+":')::int * interval '10 minutes'"
+		clock = "clock_timestamp()"
+		advanced = " + starts_with(branch, '" + run.ID + ":')::int * interval '10 minutes'"
 	} else {
 		var unused any
 		routines := "concordat_" + c.A.Name
 		c.Must(c.A.QueryRow("SHOW CREATE PROCEDURE "+routines+".concordat_branch_outcome").Scan(&unused, &unused, &definition, &unused, &unused, &unused))
 		c.A.Do(c, "DROP PROCEDURE "+routines+".concordat_branch_outcome")
 		definition = strings.Replace(definition, "PROCEDURE ", "PROCEDURE "+routines+".", 1)
-		clock, advanced = "SYSDATE(3)", " + INTERVAL IF(name LIKE '"+run.ID+":%', 10, 0) MINUTE"
+		clock = "SYSDATE(3)"
+		advanced = " + INTERVAL IF(name LIKE '" + run.ID + ":%', 10, 0) MINUTE"
 	}
 	c.A.Do(c, strings.Replace(definition, clock, clock+advanced, 1))
 }
@@ -46,7 +48,8 @@ var callbackCases = []Case{
 		x.Is(110)
 	}},
 	{Name: "L7/rollback callbacks run once and in order after a failure, and not after a commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		work := slices.Concat(j.both("first"), []Step{x.Add(1)}, j.both("second"))
 
 		c.Request(then(work, Fail(500))...).Fails(Any)
@@ -58,7 +61,8 @@ var callbackCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L7/a rollback callback runs after a panic", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		work := then(j.both("it"), x.Add(1), Op("panic"))
 		if c.InService {
 			work = []Step{c.Call(work...)}
@@ -67,28 +71,34 @@ var callbackCases = []Case{
 		j.becomes("it rolled back")
 	}},
 	{Name: "L7/a rollback callback's statements commit by themselves", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, done := c.Row("a"), c.Event("the callback has run")
+		x := c.Row("a")
+		done := c.Event("the callback has run")
 		c.Request(x.Add(1), AfterRollback(Try(x.Add(2)), c.Then(done.Set)), Fail(500)).Fails(Any)
 		done.Wait()
 		x.Is(102)
 	}},
 	{Name: "L7/a callback can write after its request has ended, also on a strict pool", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
-		x, y, done := c.Row("a"), c.Row("strict"), c.Event("the callback has run")
+		x := c.Row("a")
+		y := c.Row("strict")
+		done := c.Event("the callback has run")
 		c.Request(x.Add(1), AfterCommit(Try(y.Exec(2)), c.Then(done.Set))).OK()
 		done.Wait()
 		x.Is(101)
 		y.Is(102)
 	}},
 	{Name: "L7/a service's rollback callback waits for the decision, even if it only read", Layer: DatabaseRule, Run: func(c *C) {
-		run, j := c.NewRun(), &journal{c: c}
+		run := c.NewRun()
+		j := &journal{c: c}
 		run.Call(c.Row("a").Read(), AfterRollback(j.note("rolled back"))).OK()
 		j.becomes()
 		run.Release()
 		j.becomes("rolled back")
 	}},
 	{Name: "L7/a missing marker runs no callback once the watch is over by the database's clock", Layer: DatabaseRule, Alone: true, Run: func(c *C) {
-		late, timely, j := c.NewRun(), c.NewRun(), &journal{c: c}
+		late := c.NewRun()
+		timely := c.NewRun()
+		j := &journal{c: c}
 		advanceOutcomeClock(c, late)
 
 		for _, run := range []*Run{late, timely} {
@@ -100,13 +110,15 @@ var callbackCases = []Case{
 		j.becomes(timely.ID + " rolled back")
 	}},
 	{Name: "L7/each run that is retried has its rollback callbacks", Layer: ProtocolRule, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		c.Transaction(then(j.both("run"), x.Add(1), j.note("work"), c.InRun(1, c.Replies(409, "failed conflict")))...).OK()
 		j.becomes("work", "run rolled back", "work", "run committed")
 		x.Is(101)
 	}},
 	{Name: "L7/an abort and a rejected Submit run the rollback callbacks", Layer: ProtocolRule, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		work := then(j.both("it"), x.Add(1))
 
 		rejecting := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }})
@@ -117,7 +129,8 @@ var callbackCases = []Case{
 		j.becomes("it rolled back")
 	}},
 	{Name: "L7/what a local transaction has rolled back stays so after the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		c.Request(
 			rolledBack("a", then([]Step{x.Add(10)}, j.both("first")...)...),
 			Begin("a", then([]Step{x.Add(1)}, j.both("second")...)...),
@@ -126,7 +139,8 @@ var callbackCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L7/the framework's own hook learns that the run has undone a local commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		work := Begin("a", x.Add(1), AfterRollback(j.note("rolled back")).With("framework", true))
 		if c.InService {
 			work = c.Call(work)
@@ -139,7 +153,8 @@ var callbackCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L7/a hold runs the rollback callbacks of a failed call, of a lost one, and of all when it is dropped", Layer: ProtocolRule, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		work := func(name string) []Step { return then(j.both(name), x.Add(1)) }
 		after := func(entries ...string) Step { return c.Then(func() { j.becomes(entries...) }) }
 
@@ -156,7 +171,8 @@ var callbackCases = []Case{
 		j.becomes("first rolled back", "second rolled back")
 	}},
 	{Name: "L7/outside a run, callbacks follow a local transaction that the library can see", Layer: AdapterRule, Run: func(c *C) {
-		x, j := c.Row("a"), &journal{c: c}
+		x := c.Row("a")
+		j := &journal{c: c}
 		c.Script(j.both("alone")...).OK()
 		j.becomes("alone committed")
 
@@ -183,7 +199,9 @@ var callbackCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "L7/no callback runs if a service asks only after the marker of a commit is gone", Once: true, Thorough: true, Run: func(c *C) {
-		x, j, service := c.Row("a"), &journal{c: c}, c.StartApp(c.Pools)
+		x := c.Row("a")
+		j := &journal{c: c}
+		service := c.StartApp(c.Pools)
 		c.PostTo(service, "/run", nil, Transaction(x.Read())).OK() // loads its code
 
 		run := c.NewRun().With(*Short, *Short)

@@ -22,7 +22,8 @@ var secondCallCases = []Case{
 		}
 	}},
 	{Name: "L3/a service reports a second call even if its handler hides it", Layer: ProtocolRule, Run: func(c *C) {
-		x, run := c.Row("b"), c.NewRun()
+		x := c.Row("b")
+		run := c.NewRun()
 		run.Call(x.Add(1)).OK()
 		run.Call(Try(x.Add(1))).Answers(409, "failed second-call "+c.B.Participants[0]).Says("option hold")
 		run.Release()
@@ -52,8 +53,11 @@ var secondCallCases = []Case{
 		z.Is(103)
 	}},
 	{Name: "L3/an independent call that an ordinary one has overlooked fails at its prepare", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
-		x, y, run := c.Row("b"), c.Row("b"), c.NewRun()
-		readerRuns, writerRuns := c.Event("the reader has its branch"), c.Event("the writer has its branch")
+		x := c.Row("b")
+		y := c.Row("b")
+		run := c.NewRun()
+		readerRuns := c.Event("the reader has its branch")
+		writerRuns := c.Event("the writer has its branch")
 		awaitReader := c.Go(func() { run.Call(independent, x.Read(), c.Then(readerRuns.Set), c.Then(writerRuns.Wait)).OK() })
 		readerRuns.Wait()
 
@@ -139,7 +143,9 @@ var aloneCases = []Case{
 	}},
 	{Name: "L4/a request cannot succeed while its call is in progress", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
-		arrived, ended, done := c.Event("the call has arrived"), c.Event("the request has ended"), c.Event("the call has ended")
+		arrived := c.Event("the call has arrived")
+		ended := c.Event("the request has ended")
+		done := c.Event("the call has ended")
 		slow := c.Listen(func(request *Message) *Message {
 			defer done.Set()
 			arrived.Set()
@@ -251,7 +257,8 @@ var routeCases = []Case{
 		c.Check(r.Status == 400, "%v", r.Message)
 	}},
 	{Name: "L11/a route that requires a transaction works in one", Layer: AdapterRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
+		x := c.Row("a")
+		run := c.NewRun()
 		run.Post("/required", x.Read()).OK("100").Answers(200, "none")
 		run.Post("/required", Fail(404)).Answers(404, "none")
 		run.Post("/required", x.Add(1)).OK()

@@ -87,7 +87,8 @@ func (one cancellation) check(c *C) string {
 		row.Becomes(balance)
 	}
 
-	committed, failure := balance == 101, one.answer.Error
+	committed := balance == 101
+	failure := one.answer.Error
 	outcome := "rolled back"
 	if committed {
 		outcome = "committed"

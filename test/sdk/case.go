@@ -451,7 +451,8 @@ func (e *Event) Wait() {
 }
 
 func waitsForDecision(c *C, work Step, register func(callback Step) Step) {
-	run, ran := c.NewRun(), c.Event("the callback has run")
+	run := c.NewRun()
+	ran := c.Event("the callback has run")
 	run.Call(work, register(c.Then(ran.Set))).OK()
 	linger()
 	c.Check(!ran.IsSet(), "the callback has run before the decision")

@@ -201,7 +201,8 @@ var submitCases = []Case{
 		c.Check(err == nil && timeout < 5*time.Second && m.Header.Get("Concordat-Cluster") == before.Field("cluster_id")+"/"+before.Field("timeline"), "its headers are %v", m.Header)
 	}},
 	{Name: "cluster/a run without work does not trouble the cluster", Once: true, Run: func(c *C) {
-		x, p := c.Row("a"), proxy(c, nil)
+		x := c.Row("a")
+		p := proxy(c, nil)
 		p.transaction(x.Read()).OK("100")
 		p.transaction(x.Add(1), Fail(500)).Fails("other")
 		c.Check(len(p.sent(submit))+len(p.sent(release)) == 0, "%d Submits and %d Releases", len(p.sent(submit)), len(p.sent(release)))
@@ -212,7 +213,8 @@ var submitCases = []Case{
 		x.Unlocked()
 	}},
 	{Name: "cluster/payloads commit with the run", Layer: ProtocolRule, Run: func(c *C) {
-		x, k := c.Row("a"), counter(Unique("key"))
+		x := c.Row("a")
+		k := counter(Unique("key"))
 		c.Transaction(x.Add(1), k.add()).OK()
 		x.Is(101)
 		c.Transaction(k.add()).OK()
@@ -461,7 +463,8 @@ func commitsWith(c *C, client Client) {
 // usesRenewedCredentials asserts that a client presents the certificate that its file has now, to a node that closes each
 // connection. With failsFirst, the first Submit after each renewal gets no answer.
 func usesRenewedCredentials(c *C, failsFirst bool) {
-	file, config := filepath.Join(c.TempDir(), "client.pem"), serving(certs.For(someNode, "127.0.0.1"))
+	file := filepath.Join(c.TempDir(), "client.pem")
+	config := serving(certs.For(someNode, "127.0.0.1"))
 	var presented atomic.Pointer[[]byte]
 	config.SessionTicketsDisabled = true
 	config.ClientAuth = tls.RequireAnyClientCert
@@ -558,12 +561,14 @@ var nodeCases = []Case{
 		token, err := c.System.Client.CreateToken(c.Context(), &pb.CreateTokenRequest{Identity: Identity.String()})
 		c.Must(err)
 		nodes := fmt.Sprintf("CONCORDAT_HTTP_NODES=https://127.0.0.1:%d,%s", freePort(c), c.System.URLs()[0])
-		x, app := c.Row("a"), c.StartApp(c.Pools, nodes, "CONCORDAT_CREDENTIALS=", "CONCORDAT_TOKEN="+token.GetSecret(), "CONCORDAT_CA="+certs.Directory().CAFile())
+		x := c.Row("a")
+		app := c.StartApp(c.Pools, nodes, "CONCORDAT_CREDENTIALS=", "CONCORDAT_TOKEN="+token.GetSecret(), "CONCORDAT_CA="+certs.Directory().CAFile())
 		c.PostTo(app, "/run", nil, Transaction(x.Add(1))).OK()
 		x.Is(101)
 	}},
 	{Name: "cluster/credentials may be a directory", Once: true, Run: func(c *C) {
-		dir, files := c.TempDir(), map[string][]byte{}
+		dir := c.TempDir()
+		files := map[string][]byte{}
 		for block, rest := pem.Decode(certs.For(Identity).PEM()); block != nil; block, rest = pem.Decode(rest) {
 			name := "ca.crt"
 			if block.Type == "PRIVATE KEY" {

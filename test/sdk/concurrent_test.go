@@ -49,7 +49,8 @@ func endsBranchesConcurrently(c *C) {
 	}
 
 	x, y := c.Rows()
-	prepare, commit := c.Dialect("PREPARE TRANSACTION", "XA PREPARE"), c.Dialect("COMMIT PREPARED", "XA COMMIT")
+	prepare := c.Dialect("PREPARE TRANSACTION", "XA PREPARE")
+	commit := c.Dialect("COMMIT PREPARED", "XA COMMIT")
 	overlaps("a caller", prepare, x.Add(1), y.Add(1))
 	overlaps("a caller", commit, x.Add(1), y.Add(1))
 	overlaps("a service", prepare, app.Call(x.Add(1), y.Add(1)))

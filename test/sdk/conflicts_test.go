@@ -44,7 +44,8 @@ func deadlock(c *C, x, y *Row) Step {
 var conflictCases = []Case{
 	{Name: "L5/only the first error has the database's cause, so a handler's own retry loop ends", Run: func(c *C) {
 		// The text of the error is not in the statement, which an ORM may quote.
-		x, cause := c.Row("a"), "try again"
+		x := c.Row("a")
+		cause := "try again"
 		conflict := Begin("a", Exec("a", c.Dialect(
 			"DO 'BEGIN RAISE serialization_failure USING MESSAGE = concat(''try'', '' again''); END'",
 			"SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'try' ' again'")))
@@ -175,7 +176,9 @@ var conflictCases = []Case{
 		c.Serve(x.Add(-10), deadlock(c, x, y), Try(y.Add(10)), Try(y.Add(10))).Answers(409, "failed conflict deadlock")
 	}},
 	{Name: "L5/a deadlock that a procedure hides commits nothing", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
-		x, y, procedure := c.Row("a"), c.Row("a"), Unique("quiet")
+		x := c.Row("a")
+		y := c.Row("a")
+		procedure := Unique("quiet")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; %s; END", procedure, y.Update(10)))
 		r := c.Serve(x.Add(-10), deadlock(c, x, y), Try(Exec("a", "CALL "+procedure+"()")))
 		c.Check(r.Status >= 400, "%v", r.Message)
@@ -235,7 +238,8 @@ var conflictCases = []Case{
 		c.Request(Begin("a", Exec("a", "SET LOCAL statement_timeout = 200"), Query("a", "SELECT 0 FROM pg_sleep(20)"))).Fails(Any, "statement timeout").Ran(1)
 	}},
 	{Name: "L5/cancellation of a parallel call does not block the next run", Layer: AdapterRule, Run: func(c *C) {
-		y, prepared := c.Row("b"), c.Event("the other call has prepared")
+		y := c.Row("b")
+		prepared := c.Event("the other call has prepared")
 		held := c.Listen(func(request *Message) *Message {
 			c.Forward(request)
 			prepared.Set()

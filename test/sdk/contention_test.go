@@ -25,7 +25,9 @@ func (r contended) String() string {
 func contend(c *C, clients int, length time.Duration, x, y *Row, steps func(client int) []Step) (result contended) {
 	c.Helper()
 	var mu sync.Mutex
-	begun, before, name := time.Now(), x.Balance(), Unique("contended")
+	begun := time.Now()
+	before := x.Balance()
+	name := Unique("contended")
 	Concurrently(clients, func(client int) {
 		transaction := patient(steps(client)...)
 		if *bars {
@@ -58,9 +60,11 @@ func contend(c *C, clients int, length time.Duration, x, y *Row, steps func(clie
 func TestContention(t *testing.T) {
 	engines := measured(t)
 	in := install(t, 3, engines...)
-	clients, length := 8, time.Second
+	clients := 8
+	length := time.Second
 	if *bars {
-		clients, length = 64, 20*time.Second
+		clients = 64
+		length = 20 * time.Second
 	}
 	start := func(t *testing.T, a, b *Database) (target *Target, services [2]*App) {
 		pools := Pools{A: a.Pool(clients), B: b.Pool(clients), Strict: a.Pool(1)}

@@ -260,7 +260,8 @@ func (p Pools) Pooled(t testing.TB) Pools {
 		"log_connections = 0\nlog_disconnections = 0\n[databases]\n", port, maxConnections)
 	for _, pool := range []*Pool{&p.A, &p.B, &p.Strict} {
 		text += fmt.Sprintf("%s = host=%s port=%d user=%s password=%s\n", pool.Database, pool.Host, pool.Port, pool.User, pool.Password)
-		pool.Port, pool.Pooler = port, true
+		pool.Port = port
+		pool.Pooler = true
 	}
 	file := filepath.Join(dbserver.OpenTemp(t), "pgbouncer.ini")
 	must(t, os.WriteFile(file, []byte(text), 0o644))

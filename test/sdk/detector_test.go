@@ -106,7 +106,8 @@ func (f *failover) behindBalancer() Client {
 func (f *failover) followed() {
 	f.c.Helper()
 	f.resent.Wait()
-	lost, resent := f.n1.sent(f.fatal), f.n2.sent(f.fatal)
+	lost := f.n1.sent(f.fatal)
+	resent := f.n2.sent(f.fatal)
 	if len(lost) == 0 || len(resent) == 0 {
 		f.c.Fatalf("the old leader has got %d tries, and the new one %d", len(lost), len(resent))
 	}
@@ -121,13 +122,15 @@ func (f *failover) followed() {
 func followsFailover(where string, client func(*failover) Client) []Case {
 	return []Case{
 		{Name: "cluster/a Submit follows a failover" + where, Once: true, Run: func(c *C) {
-			x, f := c.Row("a"), newFailover(c, submit, c.ToNode)
+			x := c.Row("a")
+			f := newFailover(c, submit, c.ToNode)
 			c.Script(Transaction(x.Add(1)).With("client", client(f))).OK().Ran(1)
 			f.followed()
 			x.Is(101)
 		}},
 		{Name: "cluster/a Release follows a failover" + where, Once: true, Run: func(c *C) {
-			x, f := c.Row("a"), newFailover(c, release, c.ToNode)
+			x := c.Row("a")
+			f := newFailover(c, release, c.ToNode)
 			c.Script(Transaction(c.Call(x.Add(1)), Fail(500)).With("client", client(f))).Fails("other")
 			f.followed()
 		}},
@@ -164,7 +167,8 @@ func closesIdleConnections(c *C) {
 	const connections = 20
 
 	f := newFailover(c, submit, c.ToNode)
-	client, allOpen := f.behindBalancer(), c.Event("the client has many connections")
+	client := f.behindBalancer()
+	allOpen := c.Event("the client has many connections")
 	f.n1.handlers[get] = func(n int, request *Message) *Message {
 		if n == connections {
 			allOpen.Set()
@@ -259,7 +263,8 @@ func slowVotes(c *C) {
 
 	before := len(inUse.sent(status))
 	c.Eventually("the client keeps asking", func() bool { return len(inUse.sent(status)) >= before+probes })
-	asked, took := len(inUse.sent(status)), time.Since(began)
+	asked := len(inUse.sent(status))
+	took := time.Since(began)
 	mu.Lock()
 	whileWaiting := maps.Clone(tries)
 	mu.Unlock()

@@ -70,7 +70,8 @@ func newLanes(t *testing.T, shared *Target, env ...string) []*lane {
 	}
 
 	pools := shared.Pools
-	pools.A.Size, pools.B.Size = 3, 1
+	pools.A.Size = 3
+	pools.B.Size = 1
 	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools, env...)
 	target := &Target{System: shared.System, App: app, Language: shared.Language, Engine: shared.Engine, A: shared.A, B: shared.B}
 	target.Run(t, warmUp, false)
@@ -136,7 +137,9 @@ func (l *lane) test(t *testing.T) {
 	l.setUp(t)
 
 	const enoughFailures = 3
-	tested, refused, refusals := 0, 0, map[feature]int{}
+	tested := 0
+	refused := 0
+	refusals := map[feature]int{}
 	for n, failures := 0, 0; n < *handlers && failures < enoughFailures; n++ {
 		check := Case{Run: func(c *C) {
 			l.check(c, l.handler(c, n))
@@ -164,7 +167,8 @@ func (l *lane) check(c *C, handler []part) {
 	for i := len(handler) - 1; i >= 0; i-- {
 		smaller := slices.Delete(slices.Clone(handler), i, i+1)
 		if d := l.compare(c, smaller); d != "" {
-			handler, difference = smaller, d
+			handler = smaller
+			difference = d
 		}
 	}
 	c.Errorf("this handler differs (in a service: %t):\n%s%s", c.InService, outline(stepsOf(handler), "    "), difference)
@@ -223,7 +227,8 @@ func inCalls(c *C, steps []Step) (calls []Step) {
 	}
 
 	for i := slices.IndexFunc(steps, isNextCall); i >= 0; i = slices.IndexFunc(steps, isNextCall) {
-		calls, steps = append(calls, c.Call(steps[:i]...)), steps[i+1:]
+		calls = append(calls, c.Call(steps[:i]...))
+		steps = steps[i+1:]
 	}
 	return append(calls, c.Call(steps...))
 }

@@ -33,7 +33,8 @@ var afterCommitCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L7/callbacks run once and in order after the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, done := c.Row("a"), c.Event("the last callback has run")
+		x := c.Row("a")
+		done := c.Event("the last callback has run")
 		var order atomic.Int64
 		callback := func(nth int64, then func()) Step {
 			return AfterCommit(c.Then(func() {
@@ -48,7 +49,8 @@ var afterCommitCases = []Case{
 		linger()
 	}},
 	{Name: "L7/callbacks of a run that does not commit are dropped", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
-		x, never := c.Row("a"), AfterCommit(c.Never("a callback runs"))
+		x := c.Row("a")
+		never := AfterCommit(c.Never("a callback runs"))
 		c.Request(x.Add(1), never, Fail(500)).Fails(Any)
 		steps := []Step{x.Add(1), never}
 		if c.InService {
@@ -63,7 +65,8 @@ var afterCommitCases = []Case{
 		c.Script(AfterCommit(c.Then(ran.Set)), c.Then(func() { c.Check(ran.IsSet(), "the callback has not run") })).OK()
 	}},
 	{Name: "L7/a callback's statements commit by themselves", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, done := c.Row("a"), c.Event("the callback has run")
+		x := c.Row("a")
+		done := c.Event("the callback has run")
 		c.Request(x.Add(1), AfterCommit(Try(x.Add(2)), c.Then(done.Set))).OK()
 		done.Wait()
 		x.Is(103)
@@ -80,7 +83,8 @@ var afterCommitCases = []Case{
 		c.Serve(Try(AfterCommit(c.Never("the callback runs")))).Answers(500, "failed rollback-only")
 
 		// The remedies are to use a database, to move the callback to the caller, or to run it at once.
-		inService, inCaller := c.Event("the service's callback has run"), c.Event("the caller's callback has run")
+		inService := c.Event("the service's callback has run")
+		inCaller := c.Event("the caller's callback has run")
 		c.Transaction(c.Call(c.Row("a").Read(), AfterCommit(c.Then(inService.Set)))).OK()
 		inService.Wait()
 		c.Transaction(c.Call(), AfterCommit(c.Then(inCaller.Set))).OK()
@@ -91,7 +95,9 @@ var afterCommitCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L7/a graceful stop waits for a callback whose outcome is open", Once: true, Run: func(c *C) {
-		x, service, ran := c.Row("a"), c.StartApp(c.Pools), c.Event("the callback has run")
+		x := c.Row("a")
+		service := c.StartApp(c.Pools)
+		ran := c.Event("the callback has run")
 		run := c.NewRun()
 		run.App = service
 		run.Call(x.Add(1), AfterCommit(c.Then(ran.Set))).OK()
@@ -135,8 +141,10 @@ var afterCommitCases = []Case{
 		y.Is(101)
 	}},
 	{Name: "L8/a Submit that waits for a vote stops no other run", Once: true, Run: func(c *C) {
-		x, k := c.Row("a"), counter(Unique("key"))
-		repeated, voted := c.Event("the Submit is being repeated"), c.Event("the vote has arrived")
+		x := c.Row("a")
+		k := counter(Unique("key"))
+		repeated := c.Event("the Submit is being repeated")
+		voted := c.Event("the vote has arrived")
 		p := proxy(c, on{submit: func(n int, request *Message) *Message {
 			if voted.IsSet() || request.Field("run") != "" {
 				return c.ToNode(request)
@@ -257,7 +265,9 @@ var chosenIDCases = []Case{
 		x.Is(106)
 	}},
 	{Name: "L10/a chosen id commits once", Layer: ProtocolRule, Run: func(c *C) {
-		x, id, p := c.Row("a"), Unique(IDPrefix), proxy(c, nil)
+		x := c.Row("a")
+		id := Unique(IDPrefix)
+		p := proxy(c, nil)
 		r := c.Script(p.with(chosen(id, x.Add(1)))).OK()
 		c.Check(r.ID == id && p.sent(submit)[0].Field("chosen_id") == "true", "the Submit is %s", p.sent(submit)[0].Body)
 		r = c.Script(chosen(id, x.Add(1))).Fails("already-committed").Ran(0)
@@ -265,7 +275,8 @@ var chosenIDCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L10/a failed run or a conflict does not use up the id", Layer: ProtocolRule, Run: func(c *C) {
-		x, id := c.Row("b"), Unique(IDPrefix)
+		x := c.Row("b")
+		id := Unique(IDPrefix)
 		c.Script(chosen(id, c.Call(x.Add(1)), Fail(500))).Fails("other")
 		c.Script(chosen(id, c.Call(x.Add(1)), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
 		x.Is(101)
@@ -283,19 +294,22 @@ var chosenIDCases = []Case{
 		y.Is(101)
 	}},
 	{Name: "L10/of two callers with one id and only payloads, one commits", Once: true, Run: func(c *C) {
-		k, id := counter(Unique("key")), Unique(IDPrefix)
+		k := counter(Unique("key"))
+		id := Unique(IDPrefix)
 		overtake := c.Then(func() { c.Script(chosen(id, k.add())).OK() })
 		c.Script(chosen(id, k.add(), overtake, AfterCommit(c.Never("the loser's callback runs")))).Fails("already-committed")
 		k.is(c, "1")
 	}},
 	{Name: "L10/the id is looked up before each run", Once: true, Run: func(c *C) {
-		x, id := c.Row("a"), Unique(IDPrefix)
+		x := c.Row("a")
+		id := Unique(IDPrefix)
 		overtake := c.Then(func() { c.Script(chosen(id, x.Add(1))).OK() })
 		c.Script(chosen(id, overtake, c.Replies(409, "failed conflict"))).Fails("already-committed").Ran(1)
 		x.Is(101)
 	}},
 	{Name: "L10/the caller waits while the id is undecided", Once: true, Run: func(c *C) {
-		x, id := c.Row("a"), Unique(IDPrefix)
+		x := c.Row("a")
+		id := Unique(IDPrefix)
 		c.Script(chosen(id, x.Add(1))).OK()
 		x.Is(101)
 		p := proxy(c, on{
@@ -306,7 +320,8 @@ var chosenIDCases = []Case{
 		c.Script(p.with(chosen(id, x.Add(1)))).Fails("already-committed").Ran(0)
 	}},
 	{Name: "L10/a failed Check is an unknown outcome only if the id may commit", Once: true, Run: func(c *C) {
-		id, denied := Unique(IDPrefix), rejection(403, "PERMISSION_DENIED", "FAIL")
+		id := Unique(IDPrefix)
+		denied := rejection(403, "PERMISSION_DENIED", "FAIL")
 		after := func(answers ...*Message) Result {
 			p := proxy(c, on{check: func(n int, _ *Message) *Message { return answers[min(n, len(answers))-1] }})
 			return c.Script(p.with(chosen(id))).Ran(0)
@@ -329,7 +344,8 @@ var chosenIDCases = []Case{
 		}
 	}},
 	{Name: "L10/a service that is killed after its response aborts nothing", Once: true, Run: func(c *C) {
-		x, service := c.Row("b"), c.StartApp(c.Pools)
+		x := c.Row("b")
+		service := c.StartApp(c.Pools)
 		c.Script(chosen(Unique(IDPrefix), service.Call(x.Add(1)), c.Then(func() { c.Must(service.Kill()) }))).OK().Ran(1)
 		x.Is(101)
 	}},

@@ -24,7 +24,9 @@ var gatewayCases = []Case{
 		ordinary := c.Post("/headers", nil).OK()
 		c.Check(ordinary.Header.Get("Cache-Control") == "max-age=60", "an ordinary response has %v", ordinary.Header)
 
-		x, run, holding := c.Row("a"), c.NewRun(), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewRun()
+		holding := c.NewHoldingRun()
 		for what, r := range map[string]Result{
 			"the handler's own value": run.Post("/headers"),
 			"an error status":         run.Call(Fail(404)),
@@ -42,7 +44,8 @@ var gatewayCases = []Case{
 		c.Transaction(Call(c.Listen(func(*Message) *Message { return cached }), x.Read())).Fails("missing-receipt", "cache")
 	}},
 	{Name: "L11/a route can ignore the header of a gateway's subrequest", Layer: AdapterRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
 
 		// Some gateways make the subrequest a GET, and others keep the method.
@@ -61,7 +64,8 @@ var gatewayCases = []Case{
 		run.End("drop")
 	}},
 	{Name: "headers/behind nginx with a cache and subrequests", Once: true, Thorough: true, Run: func(c *C) {
-		x, gateway := c.Row("a"), startNginx(c)
+		x := c.Row("a")
+		gateway := startNginx(c)
 		ordinaryRead := func(url string) Result { return c.Script(Call(url, x.Read())) }
 
 		// Without the guide's settings, the cache stores nothing of a transaction, but answers its calls.
@@ -119,7 +123,8 @@ func startNginx(c *C) string {
 		c.Fatal("the guide has no settings for nginx")
 	}
 
-	dir, address := c.TempDir(), fmt.Sprint("127.0.0.1:", freePort(c))
+	dir := c.TempDir()
+	address := fmt.Sprint("127.0.0.1:", freePort(c))
 	c.Must(os.WriteFile(filepath.Join(dir, "nginx.conf"), fmt.Appendf(nil, nginxConfig, address, c.App.URL, settings[1]), 0o600))
 
 	nginx := newProcess(c, "nginx", []string{program, "-p", dir, "-c", "nginx.conf", "-e", "stderr"}, nil, false)

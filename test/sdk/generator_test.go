@@ -196,9 +196,11 @@ func (g *generator) connection() Step {
 		}
 		switch {
 		case g.oneIn(3):
-			set, reset = Exec(g.pool, "SET ROLE "+clerkRole(g.db)), Exec(g.pool, "RESET ROLE")
+			set = Exec(g.pool, "SET ROLE "+clerkRole(g.db))
+			reset = Exec(g.pool, "RESET ROLE")
 		case g.functions.customer != nil && g.oneIn(2):
-			set, reset = g.call(g.functions.customer, g.tenant()), g.call(g.functions.customer, "")
+			set = g.call(g.functions.customer, g.tenant())
+			reset = g.call(g.functions.customer, "")
 		}
 	}
 	return onConnection(g.pool, slices.Concat([]Step{set}, work, []Step{reset})...)
@@ -368,7 +370,8 @@ func (g *generator) readerInWriter() part {
 }
 
 func (g *generator) writerInWriter() part {
-	first, readsFirst := g.write(), g.oneIn(2)
+	first := g.write()
+	readsFirst := g.oneIn(2)
 	if readsFirst {
 		first = g.read()
 	}
@@ -385,7 +388,11 @@ func (g *generator) writerInWriter() part {
 // watchedWriter reads before, during and after another transaction's writes. The reader may see each write as soon as
 // it is made, which no serial order explains: README.md lists that difference.
 func (g *generator) watchedWriter() part {
-	before, during, after, first, second := g.read(), g.read(), g.read(), g.write(), g.write()
+	before := g.read()
+	during := g.read()
+	after := g.read()
+	first := g.write()
+	second := g.write()
 	steps := []Step{g.ended(before, separate(Begin(g.pool, first, outer(g.pool, during), second)), after)}
 	return part{steps: steps, references: [][]Step{steps, {before, first, during, second, after}}}
 }

@@ -40,7 +40,8 @@ func buildGo(dir string, flags ...string) ([]string, error) {
 var goCases = []Case{
 	jobQueueCase("River", "pgx+http"),
 	{Name: "Go/an error while rows are closed forbids the commit", On: []Engine{MariaDB, MySQL}, BothRoles: true, Run: func(c *C) {
-		x, procedure := c.Row("a"), Unique("transfer")
+		x := c.Row("a")
+		procedure := Unique("transfer")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN %s; SELECT 1; SIGNAL SQLSTATE '45000'; END", procedure, x.Update(-10)))
 		c.Request(Query("a", "CALL "+procedure+"()").With("end", "close")).Fails("rollback-only")
 	}},

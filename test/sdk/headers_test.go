@@ -55,8 +55,10 @@ var headerCases = []Case{
 		c.Check(h[1].ID != h[3].ID && h[1].Run != h[3].Run, "two runs have one name: %v", h)
 	}},
 	{Name: "headers/the longest names commit", Layer: DatabaseRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
-		run.ID, run.Run = (run.ID + "-._" + strings.Repeat("Z", 48))[:48], "Run456789012345"
+		x := c.Row("a")
+		run := c.NewRun()
+		run.ID = (run.ID + "-._" + strings.Repeat("Z", 48))[:48]
+		run.Run = "Run456789012345"
 		run.Call(x.Add(1)).OK()
 		run.Commit(1)
 		x.Is(101)
@@ -82,7 +84,8 @@ var headerCases = []Case{
 		for failure, status := range map[string]int{
 			"failed conflict": 409, lockTimedOut: 409, "failed second-call shop": 409, "failed missing-receipt": 500, "failed rollback-only": 500,
 		} {
-			x, failing := c.Row("a"), c.Replies(500, failure)
+			x := c.Row("a")
+			failing := c.Replies(500, failure)
 			c.Serve(x.Add(1), Try(failing)).Answers(status, failure)
 			c.Serve(Try(failing), Fail(418)).Answers(418, failure)
 		}
@@ -93,7 +96,8 @@ var headerCases = []Case{
 		for i := range len(order) - 1 {
 			for first := range 2 {
 				// Both calls start before either ends, because a request with a failure refuses calls.
-				arrived, returned := c.Event("the second call has arrived"), c.Event("the first call has returned")
+				arrived := c.Event("the second call has arrived")
+				returned := c.Event("the first call has returned")
 				early := Call(c.Listen(func(*Message) *Message { arrived.Wait(); return Reply(500, order[i+first]) }))
 				late := Call(c.Listen(func(*Message) *Message { arrived.Set(); returned.Wait(); return Reply(500, order[i+1-first]) }))
 				c.Serve(Parallel(Try(Try(early), c.Then(returned.Set)), Try(late)), Fail(418)).Answers(418, order[i+1])

@@ -287,7 +287,8 @@ func (p *listPlanner) script(plan *listPlan, steps []listStep) (script []Step) {
 		}
 
 		if endsCall := plan.hold || i == len(steps)-1 || steps[i+1].visit != s.visit; endsCall && len(pending) > 0 {
-			script, pending = append(script, reach(s.visit, pending...)...), nil
+			script = append(script, reach(s.visit, pending...)...)
+			pending = nil
 		}
 	}
 	return script

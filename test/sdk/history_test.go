@@ -29,7 +29,8 @@ var (
 // TestSerializableHistory runs random serializable transactions that read and append to lists in several databases. As in
 // Elle (Kingsbury and Alvaro, VLDB 2021), the lists show which transaction depends on which, and there must be no cycle.
 func TestSerializableHistory(t *testing.T) {
-	short, names := *commits == 0, languageNames()
+	short := *commits == 0
+	names := languageNames()
 	if short && !testsGo() || !selected(Postgres) || len(servers()) < 2 {
 		t.Skip("needs PostgreSQL and another database; runs for Go, or with -commits")
 	}
@@ -161,14 +162,17 @@ type listProcess struct {
 
 // join starts the ith application. Each restart gives it other databases, so that each library meets each of them.
 func (b *historyBed) join(i int, language, variant string, env ...string) *listMember {
-	m, turn := &listMember{language: language}, i
+	m := &listMember{language: language}
+	turn := i
 	m.restart = func() {
-		first, second := b.postgres[turn%len(b.postgres)], b.innoDB[turn%len(b.innoDB)]
+		first := b.postgres[turn%len(b.postgres)]
+		second := b.innoDB[turn%len(b.innoDB)]
 		turn++
 
 		pools := Pools{A: first.Pool(24), B: second.Pool(24), Strict: first.Pool(1)}
 		if first == b.relayed() {
-			pools.A.Port, pools.Strict.Port = b.relayPort, b.relayPort
+			pools.A.Port = b.relayPort
+			pools.Strict.Port = b.relayPort
 		}
 		app := b.StartApp(b.t, language, variant, pools, append(env, fmt.Sprint("SERVICE_NAME=service-", i))...)
 		m.process.Store(&listProcess{app, language, map[string]*Database{"a": first, "b": second}})
@@ -231,7 +235,8 @@ func (w *listWorkload) transact() {
 
 	switch verdict(r) {
 	case "ok":
-		txn.Outcome, txn.Ops = history.Committed, p.opsWith(r.Results)
+		txn.Outcome = history.Committed
+		txn.Ops = p.opsWith(r.Results)
 		catchesErrors := p.reads == readNotFound || p.reads == readBehindAFailure // also those of an outage
 		if len(txn.Ops) < len(p.ops) && !catchesErrors {
 			w.t.Errorf("a read has no result, so a service has not run its script: %v has yielded %q", p, r.Results)
@@ -380,7 +385,8 @@ func (w *listWorkload) check() *history.Report {
 }
 
 func (w *listWorkload) summary() string {
-	text, seen := fmt.Sprintf("%d commits in %v:", w.commits.Load(), time.Since(w.began).Round(time.Second)), w.seen.snapshot()
+	text := fmt.Sprintf("%d commits in %v:", w.commits.Load(), time.Since(w.began).Round(time.Second))
+	seen := w.seen.snapshot()
 	for _, name := range slices.Sorted(maps.Keys(seen)) {
 		text += fmt.Sprintf("\n%7d %s", seen[name], name)
 	}

@@ -68,14 +68,16 @@ var limitCases = []Case{
 		c.Check(len(requests()) <= 10+int(*Short/2/(25*time.Millisecond)), "%d requests", len(requests()))
 	}},
 	{Name: "H6/a failure of the run ends the hold", Layer: ProtocolRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
 		run.Call(Op("set_rollback_only")).Answers(500, "failed rollback-only").holdsNothing()
 		x.Unlocked()
 		run.Call(c.Never("the handler runs")).Answers(409, lostHold)
 	}},
 	{Name: "H6/a hold ends at the timeout of its first call", Layer: DatabaseRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.With(*Short, time.Second).Call(x.Add(1)).OK()
 		run.With(Timeout, time.Second).Call(x.Add(1))
 		x.UnlockedWithin(*Short + *Free)
@@ -84,7 +86,8 @@ var limitCases = []Case{
 		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
 	}},
 	{Name: "H6/a transaction whose holder is killed is retried on another replica", Once: true, Alone: true, Run: func(c *C) {
-		x, holder := c.Row("a"), replica(c)
+		x := c.Row("a")
+		holder := replica(c)
 		call := Call(roundRobin(c, holder, c.App)+"/run", x.Add(1))
 		kill := c.InRun(1, c.Then(func() { c.Must(holder.Kill()) }))
 		r := c.Script(patientlyHolding(call, kill, call)).OK()
@@ -92,7 +95,9 @@ var limitCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "H6/a graceful stop takes no new holds, and ends its own", Once: true, Alone: true, Run: func(c *C) {
-		x, probe, holder := c.Row("a"), c.Row("a"), smallReplica(c)
+		x := c.Row("a")
+		probe := c.Row("a")
+		holder := smallReplica(c)
 		takesNoHold := func() bool {
 			run := c.NewHoldingRun()
 			r, err := holder.Post(c.Context(), "/run", run.Header(), probe.Read())
@@ -117,7 +122,8 @@ var limitCases = []Case{
 // call could enter only after one of them had timed out. No client may retry, so that would fail the case.
 func crowdAroundHold(c *C, crowdHolds bool) {
 	const crowd = 11
-	x, service := c.Row("a"), smallReplica(c)
+	x := c.Row("a")
+	service := smallReplica(c)
 	once := func(transaction Step) { c.Script(transaction.With("max_retries", 0)).OK() }
 	once(Holding(service.Call(x.Add(0)), service.Call(x.Add(0)))) // loads the service's code
 

@@ -150,7 +150,9 @@ var holdEndCases = []Case{
 		run.End("drop")
 	}},
 	{Name: "H5/a forged or malformed ticket or end is refused, and leaves the hold as it is", Layer: ProtocolRule, Run: func(c *C) {
-		x, run, never := c.Row("a"), c.NewHoldingRun(), c.Never("the handler runs")
+		x := c.Row("a")
+		run := c.NewHoldingRun()
+		never := c.Never("the handler runs")
 		older := run.Call(x.Add(1)).OK().Parameter("hold")
 		run.Call(x.Add(2)).OK()
 
@@ -230,7 +232,8 @@ var holdEndCases = []Case{
 	}},
 	{Name: "H5/a drop with any ticket ends the hold, and those that it began", Once: true, Run: func(c *C) {
 		x, y := c.Rows()
-		other, run := stock(c), c.NewHoldingRun()
+		other := stock(c)
+		run := c.NewHoldingRun()
 		r := run.Call(x.Add(1), other.Call(y.Add(1))).OK()
 		older := run.Tickets[ServiceName]
 		c.Check(r.Parameter("hold") == older+"+"+run.Tickets["stock"], "want the service's own ticket first: %v", r.Message)

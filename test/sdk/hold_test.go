@@ -86,7 +86,8 @@ func (r Result) holdsNothing() Result {
 
 var choiceCases = []Case{
 	{Name: "H1/later calls read the writes of earlier ones, and all commit together", Run: func(c *C) {
-		x, order := c.Row("a"), c.AbsentRow("b")
+		x := c.Row("a")
+		order := c.AbsentRow("b")
 		invisible := c.Then(func() { order.Is(Absent) })
 		c.Holding(x.Add(1), c.Call(order.Insert(5)), c.Call(Begin("b", order.Add(2))), c.Call(order.Read()), invisible).OK("7").Ran(1)
 		x.Is(101)
@@ -127,13 +128,15 @@ var choiceCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "H1/a read that is rolled back keeps its lock under SERIALIZABLE", Layer: DatabaseRule, On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Post("/serializable", Begin("a", x.Read()).With("end", "rollback")).OK("100")
 		c.Check(x.Locked(), "the row is unlocked, so the next call could lose an update")
 		run.End("drop").OK()
 	}},
 	{Name: "H1/without the option a transaction makes one request for each call, and one Submit", Layer: ProtocolRule, Run: func(c *C) {
-		x, nodes := c.Row("a"), proxy(c, nil)
+		x := c.Row("a")
+		nodes := proxy(c, nil)
 		service, requests := recording(c, c.Forward)
 		nodes.transaction(Call(service, x.Add(1))).OK()
 		x.Is(101)
@@ -178,7 +181,8 @@ var choiceCases = []Case{
 	{Name: "H1/max holds without a name stops the start", Once: true, Thorough: true, Run: func(c *C) {
 		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{"SERVICE_NAME=", "MAX_HOLDS=2"})
 		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
-		app.Dir, app.Env = c.TempDir(), append(os.Environ(), env...)
+		app.Dir = c.TempDir()
+		app.Env = append(os.Environ(), env...)
 
 		output, err := app.CombinedOutput()
 		c.Check(err != nil && c.ctx.Err() == nil && strings.Contains(string(output), "cannot hold"), "the application has ended with %v: %s", err, output)
@@ -199,7 +203,8 @@ var choiceCases = []Case{
 		x.Is(200)
 	}},
 	{Name: "H1/a hold has at most 256 steps", Once: true, Thorough: true, Alone: true, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		for range 256 {
 			run.Call(x.Add(1)).OK()
 		}
@@ -230,11 +235,14 @@ var turnCases = []Case{
 		x.Is(108)
 	}},
 	{Name: "H2/a hold serves one request at a time", Layer: AdapterRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
 
 		// The caller has given up on a slow call, and sends the next one with the same ticket.
-		header, entered, leaving := run.Header(), c.Event("the slow call runs"), c.Event("the slow call ends")
+		header := run.Header()
+		entered := c.Event("the slow call runs")
+		leaving := c.Event("the slow call ends")
 		c.Go(func() {
 			c.Post("/run", header, x.Add(2), c.Then(func() { entered.Set(); linger(); leaving.Set() }), x.Add(4))
 		})
@@ -246,7 +254,8 @@ var turnCases = []Case{
 		x.Is(109)
 	}},
 	{Name: "H2/a ticket is read-only if its own call has nothing to commit", Layer: DatabaseRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Call(x.Read()).OK().holds(true)
 		run.Call(credit(x, 1)).OK().holds(false)
 		run.Call(x.Read()).OK("101").holds(true)
@@ -258,12 +267,16 @@ var turnCases = []Case{
 		run.End("drop").Answers(200, "none")
 	}},
 	{Name: "H2/a read that answers 404 is held", Layer: ProtocolRule, Run: func(c *C) {
-		x, route := c.Row("a"), c.App.URL+"/repeatable-read"
+		x := c.Row("a")
+		route := c.App.URL + "/repeatable-read"
 		c.Holding(Try(Call(route, x.Read(), Fail(404))), c.Then(func() { c.A.Do(c, x.Update(1)) }), Call(route, x.Read())).OK("100").Ran(1)
 		x.Is(101)
 	}},
 	{Name: "H2/a first call that writes and fails keeps its snapshot, but not its writes or callbacks", Layer: DatabaseRule, Run: func(c *C) {
-		x, token, other, route := c.Row("a"), c.Row("a"), c.Row("b"), c.App.URL+"/repeatable-read"
+		x := c.Row("a")
+		token := c.Row("a")
+		other := c.Row("b")
+		route := c.App.URL + "/repeatable-read"
 		get := Call(route, token.Add(1), other.Add(1), x.Read(), AfterCommit(c.Never("the callback of a failed call runs")), Fail(404))
 		change := c.Then(func() { c.A.Do(c, x.Update(1)) })
 
@@ -310,7 +323,8 @@ var turnCases = []Case{
 	}},
 	{Name: "H2/two paths to one service share its hold", Once: true, Run: func(c *C) {
 		x, y := c.Rows()
-		direct, nested := c.Call(x.Add(1)), stock(c).Call(y.Add(1), c.Call(x.Add(1)))
+		direct := c.Call(x.Add(1))
+		nested := stock(c).Call(y.Add(1), c.Call(x.Add(1)))
 		c.Holding(direct, nested, c.Call(x.Read())).OK("102").Ran(1)
 		c.Holding(nested, direct, nested, c.Call(x.Read())).OK("105").Ran(1)
 

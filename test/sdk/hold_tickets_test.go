@@ -58,7 +58,9 @@ var ticketCases = []Case{
 		}
 	}},
 	{Name: "H3/a failed call keeps the snapshot of an earlier call that only read", Layer: DatabaseRule, Run: func(c *C) {
-		x, y, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		y := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Post("/repeatable-read", x.Read()).OK("100")
 		c.A.Do(c, x.Update(1))
 		x.Is(101)
@@ -99,7 +101,9 @@ var ticketCases = []Case{
 		c.Script(Holding(c.Call(x.Add(1)), Call(service, x.Add(2)), c.Call(x.Add(4)), replay).With("max_retries", 0)).Fails("conflict")
 	}},
 	{Name: "H3/an unknown step, or that of another run, never begins a branch", Layer: ProtocolRule, Run: func(c *C) {
-		x, run, never := c.Row("a"), c.NewHoldingRun(), c.Never("the handler runs")
+		x := c.Row("a")
+		run := c.NewHoldingRun()
+		never := c.Never("the handler runs")
 		ticket := run.Call(x.Add(1)).OK().Parameter("hold")
 		holder, _, _ := strings.Cut(ticket, ".")
 
@@ -153,7 +157,9 @@ var ticketCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "H3/only the callbacks of the calls that count run, in order", Layer: ProtocolRule, Run: func(c *C) {
-		x, first, last := c.Row("a"), c.Event("the first callback has run"), c.Event("the last callback has run")
+		x := c.Row("a")
+		first := c.Event("the first callback has run")
+		last := c.Event("the last callback has run")
 		c.Holding(
 			c.Call(x.Add(1), AfterCommit(c.Then(func() { x.Is(102); first.Set() }))),
 			Try(lostResponse(c, c.App, x.Add(10), AfterCommit(c.Never("the callback of a lost call runs")))),
@@ -178,7 +184,8 @@ var ticketCases = []Case{
 	}},
 	{Name: "H3/a call that does not count leaves nothing in the services that it called", Once: true, Run: func(c *C) {
 		x, y := c.Rows()
-		other, nested := stock(c), c.Call(x.Add(10))
+		other := stock(c)
+		nested := c.Call(x.Add(10))
 		for i, failing := range []Step{other.Call(y.Add(10), nested, Fail(500)), lostResponse(c, other, y.Add(10), nested)} {
 			// The nested call first continues a hold, and then begins one.
 			c.Holding(c.Call(x.Add(1)), other.Call(y.Add(1)), Try(failing)).OK("other").Ran(1)
@@ -192,7 +199,9 @@ var ticketCases = []Case{
 // ordinaryBetweenCalls sends so many ordinary requests between two calls that some share a thread with the first.
 func ordinaryBetweenCalls(c *C, service *App) {
 	const requests = 12
-	x, y, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
+	x := c.Row("a")
+	y := c.Row("a")
+	run := c.NewHoldingRun()
 	run.App = service
 	run.Call(x.Add(1)).OK()
 
@@ -209,14 +218,16 @@ var leakCases = []Case{
 	{Name: "H3/leaks: a local tenant does not reach the next call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		for _, set := range []Step{setLocalTenant("b", "alice"), Query("b", "SELECT set_config('app.tenant', 'alice', true)"), Query(*listing, "SELECT log_in('alice')")} {
 			pool := set["db"].(string)
-			asAlice, anonymous := c.Call(Begin(pool, set, visibleDocuments(pool))), c.Call(visibleDocuments(pool))
+			asAlice := c.Call(Begin(pool, set, visibleDocuments(pool)))
+			anonymous := c.Call(visibleDocuments(pool))
 			c.Holding(asAlice, anonymous, asAlice, anonymous).OK("alice", "nothing", Any, "alice", "nothing")
 		}
 	}},
 	{Name: "H3/leaks: a session's tenant reaches neither the next call nor the pool", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		for _, set := range []Step{Exec("b", "SET app.tenant = 'alice'"), Query(*listing, "SELECT choose_customer('alice')")} {
 			pool := set["db"].(string)
-			x, visible := c.Row(pool), visibleDocuments(pool)
+			x := c.Row(pool)
+			visible := visibleDocuments(pool)
 			asAlice := c.Call(x.Add(1), Begin(pool, set, visible))
 
 			// The rollback of the failed call must not bring the tenant back.
@@ -244,7 +255,8 @@ var leakCases = []Case{
 		}
 	}},
 	{Name: "H3/leaks: a user variable reaches neither the next call nor the pool", Layer: DatabaseRule, On: onInnoDB, Alone: true, Run: func(c *C) {
-		set, tenant := c.Call(Exec("a", "SET @tenant = 'alice'")), Query("a", "SELECT CAST(@tenant AS CHAR)")
+		set := c.Call(Exec("a", "SET @tenant = 'alice'"))
+		tenant := Query("a", "SELECT CAST(@tenant AS CHAR)")
 		c.Holding(set, c.Call(Try(tenant))).Fails("rollback-only", "session")
 		c.Holding(set).OK()
 		for range poolSize {
@@ -254,7 +266,8 @@ var leakCases = []Case{
 	{Name: "H3/leaks: a user variable that a routine sets does not reach the next call", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		logIn := Unique("log_in")
 		c.A.Define(c, "CREATE PROCEDURE "+logIn+"() SELECT 'alice' INTO @customer")
-		asAlice, customer := Exec("a", "CALL "+logIn+"()"), Query("a", "SELECT COALESCE(CAST(@customer AS CHAR), 'nobody')")
+		asAlice := Exec("a", "CALL "+logIn+"()")
+		customer := Query("a", "SELECT COALESCE(CAST(@customer AS CHAR), 'nobody')")
 
 		c.Holding(c.Call(asAlice, customer), c.Call(customer)).OK("alice", "nobody")
 		c.Holding(Try(c.Call(asAlice, Fail(403))), c.Call(customer)).OK("nobody")

@@ -65,7 +65,8 @@ func TestIsolation(t *testing.T) {
 				continue
 			}
 			t.Run(fmt.Sprintf("%s/audit/%s+%s", language, engines[0], engines[1]), func(t *testing.T) {
-				a, b := in.databases[engines[0]][0], in.databases[engines[1]][1]
+				a := in.databases[engines[0]][0]
+				b := in.databases[engines[1]][1]
 				app := in.StartApp(t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)})
 				target := &Target{System: in.System, App: app, A: a, B: b}
 				target.Run(t, Case{Run: auditWithoutLocks}, false)

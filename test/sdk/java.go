@@ -65,7 +65,8 @@ func buildJava(dir string) ([]string, error) {
 	// The same jars of the library serve all versions of Spring Boot.
 	boot3, boot4 := "boot3", "boot4"
 	if *oldestSpring {
-		boot3, boot4 = "oldest", "oldest"
+		boot3 = "oldest"
+		boot4 = "oldest"
 	}
 	for _, profile := range slices.Compact([]string{boot3, boot4}) {
 		project := filepath.Join(dir, profile)
@@ -114,7 +115,8 @@ var javaCases = []Case{
 	}},
 	{Name: "JDBC/the error of a replayed transaction is no rollback of its one-phase commit", On: []Engine{MariaDB}, Run: func(c *C) {
 		pools, arm := losesNextCommit(c)
-		app, y := c.StartApp(pools, "MARIADB_REPLAY=1"), c.AbsentRow("b")
+		app := c.StartApp(pools, "MARIADB_REPLAY=1")
+		y := c.AbsentRow("b")
 
 		// The driver inserts the row again, and gets a duplicate key.
 		c.PostTo(app, "/run", nil, InOnePhase(y.Insert(7), AfterRollback(c.Never("a callback")), arm)).Fails("unknown-outcome").Ran(1)
@@ -122,7 +124,8 @@ var javaCases = []Case{
 	}},
 	{Name: "JDBC/a replayed transaction does not commit a second time", On: []Engine{MariaDB}, Run: func(c *C) {
 		pools, arm := losesNextCommit(c)
-		app, y := c.StartApp(pools, "MARIADB_REPLAY=1"), c.Row("b")
+		app := c.StartApp(pools, "MARIADB_REPLAY=1")
+		y := c.Row("b")
 
 		c.PostTo(app, "/run", nil, InOnePhase(y.Add(1), arm)).Fails("unknown-outcome").Ran(1)
 		y.Becomes(101)
@@ -273,7 +276,8 @@ var javaCases = []Case{
 	}},
 	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.outside says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
-		method, template := Op("requires_new", audit.Add(1)), Op("requires_new_template", audit.Add(10))
+		method := Op("requires_new", audit.Add(1))
+		template := Op("requires_new_template", audit.Add(10))
 		c.Request(Begin("a", template)).Fails("rollback-only", "Concordat.outside")
 		c.Request(method, Begin("a", x.Add(1), method, Outside(template), x.Add(1)), method, x.Add(1), Fail(500)).Fails("other", "failed on purpose")
 		x.Unlocked()
@@ -291,7 +295,8 @@ var javaCases = []Case{
 		c.PostTo(start(), "/run", nil, Transaction(Try(c.Call(c.Never("the call is sent"))))).Fails("rollback-only", advice+"=true")
 
 		properties[advice] = "true"
-		caller, x := start(), c.Row("a")
+		caller := start()
+		x := c.Row("a")
 		c.PostTo(caller, "/run", nil, Transaction(c.Call(x.Add(1)), Fail(500))).Fails("other", "failed on purpose")
 		c.PostTo(caller, "/run", nil, Transaction(c.Call(x.Add(2)))).OK()
 		x.Is(102)
@@ -301,7 +306,8 @@ var javaCases = []Case{
 		c.Script(Try(Transaction(Op("ticket"), Fail(500))), Query("a", "SELECT count(*) FROM ticket"), Query("a", "SELECT count(*) FROM ticket_ids")).OK("other", "0", "1")
 	}},
 	{Name: "Spring/an @Async method fails with advice, which works", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, done := c.Row("a"), c.Event("the callback has run")
+		x := c.Row("a")
+		done := c.Event("the callback has run")
 		c.Request(Op("async", x.Add(1))).Fails(Any, "another thread")
 		c.Request(Op("async", c.Call())).Fails(Any, "another thread")
 		c.Request(x.Read(), Op("async", Outside(c.Row("a").Read())), AfterCommit(Op("async", x.Add(2)), c.Then(done.Set))).OK()
@@ -348,7 +354,8 @@ var javaCases = []Case{
 	}},
 	{Name: "Spring/every way to respond has receipts", Layer: AdapterRule, Run: func(c *C) {
 		for end, status := range map[string]int{"json": 200, "writer": 200, "redirect": 302, "error": 404, "exception": 500} {
-			x, run := c.Row("a"), c.NewRun()
+			x := c.Row("a")
+			run := c.NewRun()
 			r := run.Post(fmt.Sprintf("/add?row=%d&end=%s", x.ID, end))
 			if status >= 400 {
 				r.Answers(status, "none")

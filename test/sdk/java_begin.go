@@ -26,7 +26,8 @@ var javaBeginCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "Spring/the first statement of JdbcTemplate carries the begin", Only: "jdbctemplate+restclient", On: []Engine{Postgres}, Thorough: true, Run: func(c *C) {
-		f, y := startFirstStatements(c), c.Row("b")
+		f := startFirstStatements(c)
+		y := c.Row("b")
 		got := settledCount(2, func() int {
 			f.counter.trips.Store(0)
 			f.post(Transaction(y.Add(1), Fail(500))).Fails("other", "failed on purpose")
@@ -56,7 +57,8 @@ type firstStatements struct {
 func startFirstStatements(c *C) firstStatements {
 	pools := c.Pools
 	counter := countTrips(c, pools.B.Port)
-	pools.B.Port, pools.B.Size = counter.port, 1
+	pools.B.Port = counter.port
+	pools.B.Size = 1
 	return firstStatements{c, c.StartApp(pools), counter}
 }
 
@@ -96,7 +98,8 @@ func (f firstStatements) checkColdPool() {
 }
 
 func (f firstStatements) checkMethods() {
-	y, warn := f.Row("b"), Unique("warn")
+	y := f.Row("b")
+	warn := Unique("warn")
 	f.B.Define(f, "CREATE FUNCTION "+warn+"(n int) RETURNS int LANGUAGE plpgsql AS $$ BEGIN RAISE WARNING 'careful'; RETURN 1 / n; END $$")
 	update := fmt.Sprint("UPDATE accounts SET balance = balance + ? WHERE id = ", y.ID)
 
@@ -151,7 +154,8 @@ func (f firstStatements) checkDriverProperties() {
 }
 
 func (f firstStatements) checkCancellation() {
-	y, sleep := f.Row("b"), evaluating("SELECT pg_sleep(20) AS "+Unique("nap"))
+	y := f.Row("b")
+	sleep := evaluating("SELECT pg_sleep(20) AS " + Unique("nap"))
 	f.Go(func() {
 		f.Eventually("the statement runs", func() bool {
 			return len(f.B.Column(f, "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query = '"+sleep+"'")) > 0
@@ -165,7 +169,9 @@ func (f firstStatements) checkCancellation() {
 
 // checkAtMostOnce counts executions with a sequence, which no rollback undoes.
 func (f firstStatements) checkAtMostOnce() {
-	y, sequence, fail := f.Row("b"), Unique("executions"), Unique("fail")
+	y := f.Row("b")
+	sequence := Unique("executions")
+	fail := Unique("fail")
 	next := "nextval('" + sequence + "')"
 	f.B.Define(f, "CREATE SEQUENCE "+sequence,
 		"CREATE FUNCTION "+fail+"(code text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM "+next+"; RAISE USING ERRCODE = code; END $$")
@@ -188,10 +194,12 @@ func (f firstStatements) checkLostSession() {
 
 // checkFailingBegin changes a database of its own under a warm pool. Its branches roll back, so it needs no agent.
 func checkFailingBegin(c *C) {
-	db, pools := c.B.Server.NewDatabase(c), c.Pools
+	db := c.B.Server.NewDatabase(c)
+	pools := c.Pools
 	db.Define(c, "CREATE SEQUENCE executions", "CREATE TABLE numbers (n bigint)")
 	pools.B = db.Pool(1)
-	app, count := c.StartApp(pools), prepared("b", "INSERT INTO numbers VALUES (nextval('executions'))", "executeUpdate")
+	app := c.StartApp(pools)
+	count := prepared("b", "INSERT INTO numbers VALUES (nextval('executions'))", "executeUpdate")
 	run := func(steps ...Step) Result {
 		return c.PostTo(app, "/run", nil, Transaction(append(steps, Fail(500))...))
 	}

@@ -28,20 +28,23 @@ var javaHoldCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "Spring/holds: a service does not cache what another service holds for the run", Once: true, Run: func(c *C) {
-		x, stock := c.Row("b"), c.Peer(c.Pools, "SERVICE_NAME=stock")
+		x := c.Row("b")
+		stock := c.Peer(c.Pools, "SERVICE_NAME=stock")
 		cached := Op("cached", stock.Call(x.Read())).With("row", x.ID)
 		c.Holding(stock.Call(x.Add(1)), c.Call(cached), Fail(500)).Fails("other", "failed on purpose")
 		c.Script(cached).OK("100")
 	}},
 	{Name: "Spring/holds: a router chooses again for each call", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
-		first, second := c.Call(asTenant("b", y.Exec(1).With("db", "routed"))), c.Call(x.Exec(10).With("db", "routed"))
+		first := c.Call(asTenant("b", y.Exec(1).With("db", "routed")))
+		second := c.Call(x.Exec(10).With("db", "routed"))
 		c.Script(Op("annotated_hold", first, second, first, c.Call(x.Read(), y.Read()))).OK("110", "102")
 		x.Is(110)
 		y.Is(102)
 	}},
 	{Name: "Spring/holds: a data source sets the tenant of each call, and of no other", Layer: AdapterRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
-		x, tenant := c.Row("a"), Query("tenanted", "SELECT concat(current_setting('app.tenant', true))")
+		x := c.Row("a")
+		tenant := Query("tenanted", "SELECT concat(current_setting('app.tenant', true))")
 		failed := Try(c.Call(asTenant("eve", tenant), Fail(404)))
 		c.Holding(c.Call(asTenant("ann", tenant, x.Add(1))), c.Call(tenant), failed, c.Call(tenant), c.Call(asTenant("bob", tenant))).
 			OK("ann", "", "eve", "other", "", "bob")
@@ -84,7 +87,8 @@ var javaHoldCases = []Case{
 			x.Is(103)
 
 			// The first call may meet the dead replica. All later requests do, because the two take turns.
-			read, degraded := Call("http://degraded"+path, x.Read()).With("via", via), Call("http://degraded"+path, x.Add(1)).With("via", via)
+			read := Call("http://degraded"+path, x.Read()).With("via", via)
+			degraded := Call("http://degraded"+path, x.Add(1)).With("via", via)
 			c.PostTo(caller, "/run", nil, Holding(Try(read), degraded, degraded)).OK().Ran(1)
 			x.Is(105)
 		}
@@ -105,12 +109,14 @@ var javaHoldCases = []Case{
 		c.Transaction(Call(service)).Fails("other", "another origin")
 	}},
 	{Name: "JDBC/holds: a default database does not reach the next call", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
-		x, leave := c.Row("a"), Exec("a", "USE information_schema")
+		x := c.Row("a")
+		leave := Exec("a", "USE information_schema")
 		c.Holding(c.Call(x.Add(1), leave), Try(c.Call(x.Add(2), leave, Fail(500))), c.Call(x.Add(4))).OK()
 		x.Is(105)
 	}},
 	{Name: "JDBC/holds: a call whose isolation level the library has asked for has still only read", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		r := run.Call(x.Read(), Begin("a", x.Read()).With("isolation", "read-committed")).OK("100", "100")
 		c.Check(r.HasParameter("read-only"), "want a read-only ticket, got %v", r.Message)
 		run.End("prepare").Answers(200, "none")

@@ -137,7 +137,8 @@ var javaRPCCases = []Case{
 	{Name: "Dubbo/a call that failover repeats after a timeout is applied once", Only: withDubbo, Thorough: true, Run: func(c *C) {
 		rpc := rpcTo(c, c.App, c.Peer(c.Pools))
 		for _, transaction := range []func(...Step) Result{c.Transaction, c.Holding} {
-			x, repeated := c.Row("a"), c.Event("the call was repeated")
+			x := c.Row("a")
+			repeated := c.Event("the call was repeated")
 			slowAtFirst := c.Ask(func(n int, _ Report) []Step {
 				if n == 1 {
 					repeated.Wait()
@@ -151,7 +152,8 @@ var javaRPCCases = []Case{
 	}},
 	{Name: "Dubbo/a call whose timeout failsafe hides leaves nothing", Only: withDubbo, Thorough: true, Run: func(c *C) {
 		x, y := c.Rows()
-		rpc, gaveUp := rpcTo(c, c.App, c.Peer(c.Pools)), c.Event("the caller has given up")
+		rpc := rpcTo(c, c.App, c.Peer(c.Pools))
+		gaveUp := c.Event("the caller has given up")
 		slow := rpc(y.Add(1), c.Ask(func(int, Report) []Step { gaveUp.Wait(); return nil }))
 		c.Transaction(x.Add(1), withParameters(slow, "cluster=failsafe", "timeout=1000"), c.Then(gaveUp.Set)).OK()
 		x.Is(101)
@@ -168,7 +170,8 @@ var javaRPCCases = []Case{
 		c.Transaction(Try(rpc(c.Never("the handler runs")).With("how", "stream"))).Fails("rollback-only", "stream")
 	}},
 	{Name: "Dubbo/generic calls and those with async take part", Only: withDubbo, Thorough: true, Run: func(c *C) {
-		x, rpc := c.Row("a"), rpcTo(c, c.App)
+		x := c.Row("a")
+		rpc := rpcTo(c, c.App)
 		for i, call := range []Step{rpc(x.Add(1), x.Read()).With("how", "generic"), withParameters(rpc(x.Add(1), x.Read()), "async=true").With("how", "async")} {
 			c.Transaction(call, Fail(500)).Fails("other", "failed on purpose")
 			c.Holding(call, call).OK([]string{"102", "104"}[i])
@@ -182,7 +185,8 @@ var javaRPCCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "Dubbo/a provider in the same JVM works in its caller's branch", Only: withDubbo, Thorough: true, BothRoles: true, Run: func(c *C) {
-		x, inJVM := c.Row("a"), rpcTo(c)
+		x := c.Row("a")
+		inJVM := rpcTo(c)
 		c.Request(x.Add(10), inJVM(x.Add(10)), Fail(500)).Fails("other", "failed on purpose")
 		c.Request(x.Add(1), inJVM(x.Add(1), x.Read())).OK("102")
 		c.Request(Try(withParameters(inJVM(c.Never("the handler runs")), "async=true"))).Fails("rollback-only", "another thread")
@@ -201,7 +205,8 @@ var javaRPCCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "gRPC/a handler that outlasts its deadline is rolled back at once", Only: withGRPC, Thorough: true, Run: func(c *C) {
-		x, gaveUp := c.Row("a"), c.Event("the caller has given up")
+		x := c.Row("a")
+		gaveUp := c.Event("the caller has given up")
 		slow := rpcTo(c, c.App)(x.Add(1), c.Then(func() { gaveUp.Wait(); linger() })).With("deadline", *Short)
 		c.Transaction(Try(slow), c.Then(func() { gaveUp.Set(); x.Unlocked() })).OK("other")
 	}},

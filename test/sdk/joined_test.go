@@ -23,7 +23,8 @@ func joinsWithFewLines(t *testing.T, in installation, engines []Engine) {
 	for _, engine := range engines {
 		t.Run(string(engine), func(t *testing.T) {
 			target := in.target(t, "go", "sql+http", engine)
-			b, address := target.Pools.B, fmt.Sprint("127.0.0.1:", freePort(t))
+			b := target.Pools.B
+			address := fmt.Sprint("127.0.0.1:", freePort(t))
 			env := []string{"CONCORDAT_CREDENTIALS=" + filepath.Join(t.TempDir(), "none"), keysSetting, "LISTEN=" + address, "GIN_MODE=release", "DRIVER=mysql", "DSN=" + target.B.DSN}
 			if engine.IsPostgres() {
 				env = append(env, "DRIVER=pgx", fmt.Sprintf("DSN=postgres://%s:%s@%s:%d/%s?default_query_exec_mode=exec", b.User, b.Password, b.Host, b.Port, b.Database))
@@ -32,7 +33,9 @@ func joinsWithFewLines(t *testing.T, in installation, engines []Engine) {
 			must(t, service.Start())
 			awaitListener(t, service, address)
 			target.Run(t, Case{Run: func(c *C) {
-				x, y, alone := c.Row("a"), c.AbsentRow("b"), c.AbsentRow("b")
+				x := c.Row("a")
+				y := c.AbsentRow("b")
+				alone := c.AbsentRow("b")
 				open := func(r *Row) Step { return Call(fmt.Sprintf("http://%s/accounts/%d", address, r.ID)) }
 				c.Transaction(x.Add(-5), open(y), Fail(500)).Fails("other", "failed on purpose").Yields("5")
 				y.Is(Absent)

@@ -16,9 +16,11 @@ func patient(steps ...Step) Step { return Transaction(steps...).With("deadline",
 var loadCases = []Case{
 	{Name: "load/100 concurrent requests never see each other's uncommitted data", Layer: AdapterRule, Alone: true, Run: func(c *C) {
 		const n = 50
-		rows, runs := make([]*Row, n), make([]*Run, n)
+		rows := make([]*Row, n)
+		runs := make([]*Run, n)
 		for i := range n {
-			rows[i], runs[i] = c.Row("a"), c.NewRun()
+			rows[i] = c.Row("a")
+			runs[i] = c.NewRun()
 		}
 		Concurrently(2*n, func(i int) {
 			own, other := rows[i/2], rows[(i/2+1)%n]
@@ -80,7 +82,8 @@ var loadCases = []Case{
 		x, y := c.Rows()
 		orders := [][]Step{{x.Add(1), y.Add(1)}, {y.Add(1), x.Add(1)}, {c.Call(x.Add(1)), c.Call(y.Add(1))}, {c.Call(y.Add(1)), c.Call(x.Add(1))}}
 		// The first runs all hold one lock before any asks for the second.
-		met, arrived := c.Event("two callers hold a lock"), new(atomic.Int64)
+		met := c.Event("two callers hold a lock")
+		arrived := new(atomic.Int64)
 		meet := c.Then(func() {
 			if arrived.Add(1) == 2 {
 				met.Set()
@@ -112,7 +115,8 @@ var loadCases = []Case{
 		c.Check(c.A.Column(c, "SELECT n FROM "+table)[0] == "3", "an increment is lost")
 	}},
 	{Name: "load/a schema change beside transactions loses nothing", Layer: DatabaseRule, Run: func(c *C) {
-		table, y := Unique("orders"), c.Row("b")
+		table := Unique("orders")
+		y := c.Row("b")
 		c.A.Define(c, "CREATE TABLE "+table+" (id int PRIMARY KEY, n int)", "INSERT INTO "+table+" VALUES (1, 100)")
 		work := patient(c.Call(Exec("a", "UPDATE "+table+" SET n = n + 1 WHERE id = 1")), y.Add(1))
 		c.Script(work).OK()

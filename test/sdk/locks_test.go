@@ -137,7 +137,8 @@ var endings = []Case{
 		freed(c, *Free, x)
 	}},
 	{Name: "a call arrives afterwards", Run: func(c *C) {
-		x, held := c.Row("a"), make(chan *Message, 1)
+		x := c.Row("a")
+		held := make(chan *Message, 1)
 		c.Transaction(Call(c.Listen(func(request *Message) *Message { held <- request; return Reply(http.StatusBadGateway) }), x.Add(1))).Fails("other")
 		response := c.Forward(<-held)
 		c.Check(response != nil && response.Status == http.StatusOK, "the late call is not prepared: %v", response)
@@ -190,7 +191,8 @@ var moments = []moment{
 	}},
 	// MySQL would not end this statement at all.
 	{"it is in a slow write", func(c *C, x, y *Row) (Step, func()) {
-		set, where := "UPDATE accounts SET balance = ", fmt.Sprint(" WHERE id = ", x.ID)
+		set := "UPDATE accounts SET balance = "
+		where := fmt.Sprint(" WHERE id = ", x.ID)
 		text, runs := slowText(c, set+"(SELECT length('%s') FROM pg_sleep(40))"+where, set+"LENGTH('%s') + SLEEP(40)"+where)
 		return Transaction(x.Add(1), y.Add(1), Exec("a", text)), runs
 	}},
@@ -198,7 +200,8 @@ var moments = []moment{
 
 func losesLocks(c *C, m moment, stop func(*App) error) {
 	x, y := c.Rows()
-	caller, timeout := c.StartApp(c.Pools), 2**Short
+	caller := c.StartApp(c.Pools)
+	timeout := 2 * *Short
 	transaction, reached := m.plan(c, x, y)
 	c.Go(func() { _, _ = caller.Post(c.Context(), "/run", nil, transaction.With("timeout", timeout)) })
 	reached()

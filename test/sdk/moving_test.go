@@ -132,7 +132,8 @@ func moveFromSeata(t *testing.T) {
 	s.env = append(s.env, "SEATA_SERVER="+startSeata(t))
 
 	const asStock, asOrders = "--spring.profiles.active=stock", "--spring.profiles.active=orders"
-	before, after := buildExample(t, "from-seata/before"), buildExample(t, "from-seata/after")
+	before := buildExample(t, "from-seata/before")
+	after := buildExample(t, "from-seata/after")
 
 	t.Run("all flows at once", func(t *testing.T) {
 		oldStock, newStock := s.start(t, before, asStock), s.start(t, after, asStock)

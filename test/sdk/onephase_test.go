@@ -26,7 +26,8 @@ func atCommit(c *C, statement string) Step {
 var onePhaseCases = []Case{
 	{Name: "L16/a run with one branch commits without the cluster and without a marker", Run: func(c *C) {
 		for _, pool := range []string{"a", "b"} {
-			x, p := c.Row(pool), proxy(c, nil)
+			x := c.Row(pool)
+			p := proxy(c, nil)
 			for _, work := range [][]Step{{x.Add(1)}, {Begin(pool, x.Read(), x.Add(1)), rolledBack(pool, x.Add(10)), x.Read()}, {credit(x, 1)}} {
 				committed := c.Event("the callback has run")
 				r := c.Script(p.with(InOnePhase(append(work, AfterCommit(c.Then(committed.Set)), AfterRollback(c.Never("a rollback")))...))).OK().Phases(1)
@@ -103,7 +104,9 @@ var onePhaseCases = []Case{
 		c.Script(InOnePhase(x.Add(1), session(c, "a"), kill, Try(x.Add(1)), Try(x.Add(1))).With("max_retries", 0)).Fails(Any)
 	}},
 	{Name: "L16/a commit that the database refuses is a rollback", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		x, key, undone := c.Row("b"), Unique(""), c.Event("the callback has run")
+		x := c.Row("b")
+		key := Unique("")
+		undone := c.Event("the callback has run")
 		duplicates := Exec("b", "INSERT INTO deferred VALUES ("+key+"), ("+key+")")
 
 		r := c.Script(InOnePhase(x.Add(1), duplicates, AfterCommit(c.Never("a commit")), AfterRollback(c.Then(undone.Set)))).Fails(Any, "deferred_n_key").Ran(1)
@@ -111,7 +114,8 @@ var onePhaseCases = []Case{
 		undone.Wait()
 	}},
 	{Name: "L16/a serialization failure at the commit is retried", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		x, tries := c.Row("b"), Unique("tries")
+		x := c.Row("b")
+		tries := Unique("tries")
 		c.B.Define(c, "CREATE SEQUENCE "+tries)
 
 		c.Script(InOnePhase(x.Add(1), atCommit(c, "IF nextval('"+tries+"') = 1 THEN RAISE serialization_failure; END IF"))).OK().Phases(1).Ran(2)
@@ -138,7 +142,8 @@ var onePhaseCases = []Case{
 		y.Is(101)
 	}},
 	{Name: "L16/a session lock of PostgreSQL lasts until the commit, and no longer", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, y := Unique(""), c.Row("b")
+		key := Unique("")
+		y := c.Row("b")
 		stillTaken := c.Then(func() { c.Check(advisoryLockIsTaken(c, c.B, key), "the lock has ended before the commit") })
 
 		c.Script(InOnePhase(advisory("lock", key), y.Add(1), advisory("unlock", key), stillTaken)).OK().Phases(1)
@@ -149,7 +154,8 @@ var onePhaseCases = []Case{
 	}},
 	{Name: "L16/an error after the commit is logged, and closes the connection", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		c.UseStrict()
-		lock, x := Unique(""), c.Row("strict")
+		lock := Unique("")
+		x := c.Row("strict")
 		id := session(c, "strict")
 
 		r := c.Script(InOnePhase(x.Exec(1), Query("strict", "SELECT take_lock("+lock+")"), id)).OK().Phases(1)
@@ -167,7 +173,9 @@ var onePhaseCases = []Case{
 	}},
 	{Name: "L16/a lost answer is an unknown outcome, without a retry or a callback", Layer: DatabaseRule, Run: func(c *C) {
 		pools, arm := losesNextCommit(c)
-		app, y, p := c.StartApp(pools), c.Row("b"), proxy(c, nil)
+		app := c.StartApp(pools)
+		y := c.Row("b")
+		p := proxy(c, nil)
 
 		transaction := p.with(InOnePhase(y.Add(1), AfterCommit(c.Never("a callback")), AfterRollback(c.Never("a callback")), arm))
 		r := c.PostTo(app, "/run", nil, transaction).Fails("unknown-outcome", "cluster cannot tell").Ran(1)

@@ -29,7 +29,8 @@ func serialized(r Result) bool {
 // besideOpenWriter runs steps in another task, while a local transaction has added 1 to x. That transaction runs
 // meanwhile when the other task has started, and then commits.
 func besideOpenWriter(c *C, x *Row, meanwhile Step, other ...Step) Step {
-	written, started := c.Event("the first task has written"), c.Event("the second task has started")
+	written := c.Event("the first task has written")
+	started := c.Event("the second task has started")
 	return Parallel(
 		Begin("a", x.Add(1), c.Then(func() { written.Set(); started.Wait() }), meanwhile),
 		Try(append([]Step{c.Then(func() { written.Wait(); started.Set() })}, other...)...))
@@ -46,14 +47,17 @@ var overlapCases = []Case{
 	}},
 	{Name: "L1/overlap: a transaction that fails or rolls back does not affect concurrent ones", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
-		good, duplicate := Try(Begin("a", x.Add(1), pause, x.Add(1))), Try(Begin("a", y.Add(1), pause, y.Insert(7)))
+		good := Try(Begin("a", x.Add(1), pause, x.Add(1)))
+		duplicate := Try(Begin("a", y.Add(1), pause, y.Insert(7)))
 		if r := c.Request(Parallel(good, duplicate, rolledBack("a", y.Add(2), pause), good)); serialized(r) {
 			c.Check(slices.Equal(slices.Sorted(slices.Values(r.Results)), []string{"ok", "ok", "other"}), "%v", r.Message)
 			x.Is(104)
 		}
 	}},
 	{Name: "L1/overlap: a writer waits for one that is busy", Layer: ProtocolRule, Run: func(c *C) {
-		x, held, run := c.Row("a"), c.Row("a"), c.NewRun()
+		x := c.Row("a")
+		held := c.Row("a")
+		run := c.NewRun()
 		_, release := held.Hold()
 		busy := c.Event("the first writer waits for a lock")
 		c.Go(func() { held.Awaited(1); busy.Set(); linger(); release() })
@@ -63,7 +67,9 @@ var overlapCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L1/overlap: a writer waits for one of another task, however long that pauses", Layer: ProtocolRule, Run: func(c *C) {
-		x, y, run := c.Row("a"), c.Row("a"), c.NewRun()
+		x := c.Row("a")
+		y := c.Row("a")
+		run := c.NewRun()
 		longPause := Sleep(1500 * time.Millisecond) // the result must not depend on its length
 		run.Call(besideOpenWriter(c, x, longPause, Begin("a", y.Add(1)))).OK("ok")
 		run.Commit(1)
@@ -71,12 +77,16 @@ var overlapCases = []Case{
 		y.Is(101)
 	}},
 	{Name: "L1/overlap: after the lock timeout, a writer of another task has a conflict", Layer: ProtocolRule, Run: func(c *C) {
-		x, y, refused := c.Row("a"), c.Row("a"), c.Event("the second writer has given up")
+		x := c.Row("a")
+		y := c.Row("a")
+		refused := c.Event("the second writer has given up")
 		steps := besideOpenWriter(c, x, c.Then(refused.Wait), Try(Begin("a", y.Add(1))), c.Then(refused.Set))
 		c.NewRun().With(Timeout, time.Second).Call(Try(steps)).Answers(409, "failed conflict lock-timeout").Says("overlap")
 	}},
 	{Name: "L1/overlap: after the lock timeout, a read of another task runs beside the writer", Layer: ProtocolRule, Run: func(c *C) {
-		x, y, read := c.Row("a"), c.Row("a"), c.Event("the second task has read")
+		x := c.Row("a")
+		y := c.Row("a")
+		read := c.Event("the second task has read")
 		run := c.NewRun().With(Timeout, time.Second)
 		run.Call(besideOpenWriter(c, x, c.Then(read.Wait), y.Read(), c.Then(read.Set))).OK("100", "ok")
 		run.Commit(1)
@@ -113,7 +123,8 @@ var overlapCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "L1/overlap: a possible lost update fails the run", Layer: DatabaseRule, Run: func(c *C) {
-		x, level := c.Row("a"), protectedLevel(c)
+		x := c.Row("a")
+		level := protectedLevel(c)
 		for _, writes := range [][2]Step{{x.Add(1), x.Add(2)}, {credit(x, 1), credit(x, 2)}} {
 			stale := Try(Begin("a", x.Read(), separate(Begin("a", writes[0])), writes[1]))
 			c.Script(Transaction(stale).With("isolation", level)).Fails("rollback-only", "overlap")
@@ -135,7 +146,8 @@ var overlapCases = []Case{
 	}},
 	{Name: "L1/overlap: snapshot isolation forbids a lost update", Layer: DatabaseRule, On: []Engine{MariaDB}, Run: func(c *C) {
 		// The setting does not outlive the case, because a failed run closes a connection whose session it has changed.
-		x, on := c.Row("a"), Exec("a", "SET SESSION innodb_snapshot_isolation = ON")
+		x := c.Row("a")
+		on := Exec("a", "SET SESSION innodb_snapshot_isolation = ON")
 		stale := Begin("a", x.Read(), separate(Begin("a", x.Add(1))), x.Add(2))
 		c.Transaction(Call(c.App.URL+"/repeatable-read", on, stale)).Fails("rollback-only", "overlap", "update")
 	}},
@@ -184,7 +196,9 @@ var localRollbackCases = []Case{
 		y.Is(102)
 	}},
 	{Name: "L1/a local rollback drops the callbacks registered inside it", Layer: ProtocolRule, Run: func(c *C) {
-		x, never, kept := c.Row("a"), AfterCommit(c.Never("a dropped callback runs")), AfterCommit(c.Then(func() {}))
+		x := c.Row("a")
+		never := AfterCommit(c.Never("a dropped callback runs"))
+		kept := AfterCommit(c.Then(func() {}))
 		c.Transaction(rolledBack("a", x.Add(1), never), Begin("a", x.Add(2), kept, rolledBack("a", x.Add(4), never))).OK()
 		x.Is(102)
 	}},

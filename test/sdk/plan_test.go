@@ -114,7 +114,8 @@ func (p *plan) request(at position) []Step {
 
 // writes returns a request's own work, and the pools that it uses.
 func (p *plan) writes(at position) (steps []Step, pools []string) {
-	m, inService := at.handler(), at.inService()
+	m := at.handler()
+	inService := at.inService()
 
 	// A diamond needs three of the four databases, so its requests take as few as they can.
 	if !inService && (p.diamond || oneIn(3)) {

@@ -86,7 +86,8 @@ var pythonCases = []Case{
 	{Name: "Python/a service without a key does not start", On: []Engine{Postgres}, Run: func(c *C) {
 		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{KeysVariable + "=", "ROUTES_WITHOUT_KEY=1"})
 		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
-		app.Dir, app.Env = c.TempDir(), append(os.Environ(), env...)
+		app.Dir = c.TempDir()
+		app.Env = append(os.Environ(), env...)
 
 		output, err := app.CombinedOutput()
 		c.Check(err != nil && strings.Contains(string(output), "set "+KeysVariable), "the application has ended with %v: %s", err, output)
@@ -111,9 +112,11 @@ var pythonCases = []Case{
 	{Name: "Python/two aliases or engines for one participant are refused with advice that works", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		read := Query("hooked", x.Select())
-		advice, readAsAdvised := []string{"two engines", "concordat.outside()"}, Outside(read)
+		advice := []string{"two engines", "concordat.outside()"}
+		readAsAdvised := Outside(read)
 		if strings.HasPrefix(c.Variant, "django") {
-			advice, readAsAdvised = []string{"'a' and 'hooked'", `{"OUTSIDE": True}`}, Query("replica", x.Select())
+			advice = []string{"'a' and 'hooked'", `{"OUTSIDE": True}`}
+			readAsAdvised = Query("replica", x.Select())
 		}
 
 		for _, refused := range []Result{c.Request(x.Add(1), Try(read)), c.Holding(c.Call(x.Add(1)), c.Call(Try(read)))} {
@@ -223,7 +226,9 @@ var pythonCases = []Case{
 	}},
 	{Name: "SQLAlchemy/an engine that connects to another database within a request is refused", On: []Engine{Postgres, MariaDB, MySQL}, Run: func(c *C) {
 		y := c.Row("b")
-		toA, toB, add := Op("route").With("db", "a"), Op("route").With("db", "b"), Exec("routed", y.Update(1))
+		toA := Op("route").With("db", "a")
+		toB := Op("route").With("db", "b")
+		add := Exec("routed", y.Update(1))
 		c.Transaction(toB, add, toA, Try(add)).Fails("rollback-only", "one engine for each")
 		c.Transaction(toB, add, add).OK()
 		y.Is(102)
@@ -256,7 +261,8 @@ var pythonCases = []Case{
 	}},
 	{Name: "Django/the branch takes over the thread's connection, and gives it back", On: []Engine{Postgres}, Run: func(c *C) {
 		c.UseStrict() // its pool has no second connection
-		x, tenant := c.Row("strict"), Query("strict", "SELECT current_setting('app.tenant')")
+		x := c.Row("strict")
+		tenant := Query("strict", "SELECT current_setting('app.tenant')")
 		run := Transaction(x.Exec(1), tenant, firstRunLoses(c))
 		c.Script(Exec("strict", "SET app.tenant = 'alice'"), run, tenant, Exec("strict", "RESET app.tenant")).OK("alice", "1", "alice", "alice", Any)
 		x.Is(101)
@@ -324,7 +330,8 @@ var pythonCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "Django/on_commit of a block that is rolled back is dropped", Run: func(c *C) {
-		x, never := c.Row("a"), AfterCommit(c.Never("the callback runs")).With("framework", true)
+		x := c.Row("a")
+		never := AfterCommit(c.Never("the callback runs")).With("framework", true)
 		c.Transaction(Begin("a", x.Add(1), Begin("a", never).With("end", "rollback")), Begin("a", never).With("end", "rollback")).OK()
 		x.Is(101)
 	}},

@@ -53,8 +53,10 @@ func passesToHolder(c *C, env ...string) {
 		return response
 	}) + "/run"
 
-	x, calledBack := c.Row("a"), c.Event("the callback has run")
-	failed, callback := Try(Call(url, x.Add(10), Fail(422))), AfterCommit(c.Then(calledBack.Set))
+	x := c.Row("a")
+	calledBack := c.Event("the callback has run")
+	failed := Try(Call(url, x.Add(10), Fail(422)))
+	callback := AfterCommit(c.Then(calledBack.Set))
 	c.Holding(Call(url, x.Add(1)), failed, Call(url, x.Add(2), callback, x.Read())).OK("other", "103").Ran(1)
 	calledBack.Wait()
 	x.Is(103)
@@ -71,7 +73,8 @@ var pythonHoldCases = []Case{
 	}},
 	{Name: "workers/a service with the same name on another port cannot reach the hold", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		// Both have the suite as their parent process, as two workers have their server.
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
 		r := c.PostTo(c.Peer(c.Pools, "HOOKS=1"), "/run", run.Header(), c.Never("the handler runs"))
 		c.Check(r.Status == http.StatusMisdirectedRequest, "got %v", r.Message)
@@ -89,7 +92,8 @@ var pythonHoldCases = []Case{
 		passesToHolder(c, "GUNICORN_CMD_ARGS=--preload")
 	}},
 	{Name: "gunicorn/a sync worker cannot hold", On: []Engine{Postgres}, Thorough: true, Run: func(c *C) {
-		x, app := c.Row("a"), c.StartApp(c.Pools, "WORKERS=1", "THREADS=1")
+		x := c.Row("a")
+		app := c.StartApp(c.Pools, "WORKERS=1", "THREADS=1")
 		c.Holding(app.Call(c.Never("the handler runs"))).Fails("rollback-only", "cannot hold", "--threads").Ran(1)
 		c.Transaction(app.Call(x.Add(1))).OK()
 		x.Is(101)
@@ -115,7 +119,8 @@ var pythonHoldCases = []Case{
 			OK("tenant", "tenant", "public", "1", "other", "public")
 	}},
 	{Name: "Python/each call of a hold has the tenant that a hook gives its connection", On: []Engine{Postgres}, Run: func(c *C) {
-		app, x := c.Peer(c.Pools, "HOOKS=1"), c.Row("a")
+		app := c.Peer(c.Pools, "HOOKS=1")
+		x := c.Row("a")
 		tenant := Query("hooked", "SELECT concat('<', current_setting('app.tenant', true), '>')")
 		call := func(name string) Step { return app.Call(withTenant(name, tenant)) }
 		failed := Try(app.Call(withTenant("bob", Exec("hooked", x.Update(1)), Fail(500))))
@@ -158,7 +163,8 @@ var pythonHoldCases = []Case{
 		c.Holding(c.Call(Op("compose").With("db", "a"))).OK("SELECT 'it''s'")
 	}},
 	{Name: "Django/WSGI: an ordinary request on the thread of a held call has another connection", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewHoldingRun()
+		x := c.Row("a")
+		run := c.NewHoldingRun()
 		run.App, _ = twoWorkers(c)
 		read := Query("persistent", x.Select())
 		thread := run.Call(Exec("persistent", x.Update(1)), Op("thread")).OK().Last()

@@ -27,7 +27,8 @@ func TestJobQueueGuide(t *testing.T) {
 
 	shown := map[string]bool{}
 	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)\n```").FindAllStringSubmatch(read("docs/guides/job-queues.md"), -1) {
-		tag, code := block[1], strings.TrimPrefix(block[2], "python manage.py ")
+		tag := block[1]
+		code := strings.TrimPrefix(block[2], "python manage.py ")
 		var tested string
 		for _, file := range jobQueues[tag] {
 			tested += read("test/sdk/apps", file)

@@ -50,7 +50,10 @@ var protectedReadCases = []Case{
 		c.Request(protectedCall(c, x.Read()), x.Add(1)).Fails("second-call").Ran(1)
 	}},
 	{Name: "L3/reads: after a 404 that has locked, called or written, a write needs the option", Layer: DatabaseRule, Run: func(c *C) {
-		x, token, missing, procedure := c.Row("a"), c.Row("a"), c.AbsentRow("a"), Unique("look_up")
+		x := c.Row("a")
+		token := c.Row("a")
+		missing := c.AbsentRow("a")
+		procedure := Unique("look_up")
 		c.A.Define(c, "CREATE PROCEDURE "+procedure+"() "+c.Dialect("LANGUAGE sql AS 'SELECT 1'", "DO 1"))
 
 		lock := Query("a", missing.Select()+" FOR UPDATE")
@@ -60,7 +63,8 @@ var protectedReadCases = []Case{
 			Exec("a", "CALL "+procedure+"()"),
 			Begin("a", token.Add(1), x.Read()),
 		} {
-			get, put := Try(protectedCall(c, lookUp, Fail(404))), c.Call(x.Add(1))
+			get := Try(protectedCall(c, lookUp, Fail(404)))
+			put := c.Call(x.Add(1))
 			c.Transaction(get, put).Fails("second-call", "option hold").Ran(1)
 			x.Unlocked()
 
@@ -107,7 +111,9 @@ var protectedReadCases = []Case{
 	}},
 	{Name: "L3/reads: a branch that a forgotten step began keeps its reads protected, or reports them", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
-		token, run, route := c.Row("b"), c.NewHoldingRun(), "/"+protectedLevel(c)
+		token := c.Row("b")
+		run := c.NewHoldingRun()
+		route := "/" + protectedLevel(c)
 		ticket := run.Post(route, x.Read()).OK().Parameter("hold")
 		run.Post(route, token.Add(1), y.Read()).OK("100")
 
@@ -135,7 +141,8 @@ var protectedReadCases = []Case{
 	}},
 	{Name: "L3/reads: a response lists the protected reads, and no others", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
-		run, protected := c.NewRun(), "/"+protectedLevel(c)
+		run := c.NewRun()
+		protected := "/" + protectedLevel(c)
 		run.Post(protected, x.Read()).Answers(200, "none").reads(c.A.Participants...)
 		run.Post(protected, y.Read(), Fail(404)).Answers(404, "none").reads(c.B.Participants...)
 
@@ -166,7 +173,8 @@ var protectedReadCases = []Case{
 			setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 		}
 
-		x, route := c.Row("a"), "/run"
+		x := c.Row("a")
+		route := "/run"
 		if c.Engine == MariaDB {
 			route = "/repeatable-read"
 		}
@@ -205,7 +213,8 @@ var protectedReadCases = []Case{
 		// If the caller comes first, the service cannot tell whose branch it has met.
 		c.Transaction(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "the caller", "same database", "the route's option independent", "in a caller")
 
-		z, route := c.Row("b"), c.App.URL+"/independent"
+		z := c.Row("b")
+		route := c.App.URL + "/independent"
 		c.Transaction(independent, Call(route, y.Add(1)), z.Add(1)).OK()
 		c.Holding(independent, z.Add(1), Call(route, y.Add(1)), Call(route, y.Add(1))).OK()
 		y.Is(103)
@@ -222,7 +231,8 @@ var protectedReadCases = []Case{
 		}
 	}},
 	{Name: "L3/advice: two calls that reach one service need only a hold", Once: true, Run: func(c *C) {
-		x, other := c.Row("a"), stock(c)
+		x := c.Row("a")
+		other := stock(c)
 		write := c.Call(x.Add(1))
 		for _, calls := range [][]Step{{write, write}, {other.Call(write, write)}, {other.Call(write), write}, {write, other.Call(write)}} {
 			c.Script(Transaction(calls...).With("max_retries", 0)).advisesOnly("option hold")
@@ -271,7 +281,9 @@ var protectedReadCases = []Case{
 		}
 	}},
 	{Name: "L3/advice: two services on one database", Once: true, Run: func(c *C) {
-		x, y, other := c.Row("a"), c.Row("a"), stock(c)
+		x := c.Row("a")
+		y := c.Row("a")
+		other := stock(c)
 		for _, hold := range []bool{false, true} {
 			both := Transaction(c.Call(x.Add(1)), other.Call(y.Add(1))).With("hold", hold).With("max_retries", 0)
 			message := c.Script(both).Fails("second-call", "same database", "the route's option independent", "can lose updates").Error.Message

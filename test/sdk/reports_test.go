@@ -47,7 +47,10 @@ func (r callerReport) failed(c *C, failure, participant string) {
 
 var reportCases = []Case{
 	{Name: "L14/the Submit carries the report", Once: true, Run: func(c *C) {
-		x, p, name, begun := c.Row("a"), proxy(c, nil), strings.Repeat("n", 92)+"checkout", time.Now()
+		x := c.Row("a")
+		p := proxy(c, nil)
+		name := strings.Repeat("n", 92) + "checkout"
+		begun := time.Now()
 		c.Script(p.with(Transaction(x.Add(1), Sleep(50*time.Millisecond)).With("name", "shop."+name))).OK()
 		x.Is(101)
 
@@ -94,7 +97,9 @@ var reportCases = []Case{
 		c.Check(err == nil && between(took, 45*time.Millisecond, Timeout), "the last call took %s", calls[2].Duration)
 	}},
 	{Name: "L14/a rollback lists at most 16 calls, and a Submit none", Once: true, Run: func(c *C) {
-		x, p, succeeds := c.Row("a"), proxy(c, nil), c.Replies(200, "none")
+		x := c.Row("a")
+		p := proxy(c, nil)
+		succeeds := c.Replies(200, "none")
 		p.transaction(append(slices.Repeat([]Step{succeeds}, 17), c.Replies(402, "none"))...).Fails("other")
 		r := p.lastReport(report)
 		c.Check(len(r.Calls) == 16 && r.Calls[15].Status == 402 && r.OmittedCalls == 2, "%+v", r)
@@ -129,7 +134,8 @@ var reportCases = []Case{
 		}
 	}},
 	{Name: "L14/a lock timeout is reported with its participant, also after a retry has cured it", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
-		y, p := c.Row("b"), proxy(c, nil)
+		y := c.Row("b")
+		p := proxy(c, nil)
 		_, release := y.Hold()
 		work := y.Add(1)
 		if c.InService {
@@ -143,7 +149,9 @@ var reportCases = []Case{
 		c.Check(r.Retries == runs-1, "after %d runs: %+v", runs, r)
 	}},
 	{Name: "L14/a deadlock is reported with its participant", Layer: DatabaseRule, Run: func(c *C) {
-		x, y, p := c.Row("a"), c.Row("a"), proxy(c, nil)
+		x := c.Row("a")
+		y := c.Row("a")
+		p := proxy(c, nil)
 		c.Script(p.with(Holding(c.Call(x.Add(1)), deadlock(c, x, y), c.Call(y.Add(1))).With("max_retries", 0))).Fails("conflict")
 		p.lastReport(report).failed(c, "DEADLOCK", c.A.Participants[0])
 	}},
@@ -173,7 +181,8 @@ var reportCases = []Case{
 			{"UNAVAILABLE", c.Replies(500, "none;unavailable")},
 			{"UNAVAILABLE", c.Replies(500, "failed rollback-only;unavailable")},
 		} {
-			p, work := proxy(c, nil), test.call
+			p := proxy(c, nil)
+			work := test.call
 			if c.InService {
 				work = c.Call(work)
 			}
@@ -182,7 +191,8 @@ var reportCases = []Case{
 			c.Check(got == test.want, "%s is reported as %s, want %s", JSON(test.call), got, test.want)
 		}
 
-		x, p := c.Row("a"), proxy(c, nil)
+		x := c.Row("a")
+		p := proxy(c, nil)
 		p.transaction(Try(noResponse), x.Add(1)).OK() // the application may do without the service
 		p.lastReport(submit).failed(c, "", "")
 		x.Is(101)
@@ -190,7 +200,8 @@ var reportCases = []Case{
 	{Name: "L14/a database that refuses branches or is down is not an error of the application", Layer: DatabaseRule, Run: func(c *C) {
 		pools := c.Pools
 		port, cutOff := relay(c, pools.A.Port)
-		pools.A.Port, pools.B.Participant = port, "not-registered"
+		pools.A.Port = port
+		pools.B.Participant = "not-registered"
 		broken := c.StartApp(pools)
 
 		// reported returns the failures that are reported if the application is the caller, and if it is a service.

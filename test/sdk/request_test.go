@@ -34,7 +34,8 @@ func lockThenRead(c *C) []Step {
 
 var requestCases = []Case{
 	{Name: "L1/a request sees its own work, also after its local commits", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
-		x, y := c.Row("a"), c.AbsentRow("a")
+		x := c.Row("a")
+		y := c.AbsentRow("a")
 		c.Request(Begin("a", x.Add(1)), x.Read(), Begin("a", x.Add(1), x.Read()), x.Add(1), x.Read(), y.Insert(7), y.Read(),
 			c.Then(func() { x.Is(100); y.Is(Absent) })).OK("101", "102", "103", "7")
 		x.Is(103)
@@ -84,7 +85,8 @@ var requestCases = []Case{
 		}
 	}},
 	{Name: "L1/an error that is caught outside a savepoint or its transaction fails no run", BothRoles: true, Run: func(c *C) {
-		x, failure := c.Row("a"), Exec("a", "DELETE FROM nothing")
+		x := c.Row("a")
+		failure := Exec("a", "DELETE FROM nothing")
 		c.Request(Begin("a", x.Add(1), Try(Begin("a", x.Add(2), failure))), Try(Begin("a", x.Add(4), failure))).OK()
 		x.Is(101)
 	}},
@@ -149,7 +151,8 @@ var requestCases = []Case{
 		c.Request(weaker, Begin("a", c.Row("a").Add(1))).Fails("rollback-only")
 	}},
 	{Name: "L1/outside a run the pool works as before", Run: func(c *C) {
-		x, y := c.Row("a"), c.AbsentRow("a")
+		x := c.Row("a")
+		y := c.AbsentRow("a")
 		c.Script(x.Add(1), c.Then(func() { x.Is(101) }), Begin("a", x.Add(2), c.Then(func() { x.Is(101) })), rolledBack("a", x.Add(4)), y.Insert(7),
 			serializable("a", isSerializable(c, "a", x)...), Fail(500)).Fails("other", "failed on purpose")
 		x.Is(103)
@@ -224,7 +227,8 @@ const mebibyte = 1 << 20
 var responseCases = []Case{
 	{Name: "L2/a status below 400 prepares", Layer: AdapterRule, Run: func(c *C) {
 		for _, status := range []int{201, 303} {
-			x, run := c.Row("a"), c.NewRun()
+			x := c.Row("a")
+			run := c.NewRun()
 			r := run.Call(x.Add(1), Fail(status))
 			c.Check(r.Status == status, "%v", r.Message)
 			run.Commit(1)
@@ -269,7 +273,8 @@ var responseCases = []Case{
 		c.Check(err != nil, "the request has succeeded")
 	}},
 	{Name: "L2/the response is held until the handler returns", Layer: AdapterRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
+		x := c.Row("a")
+		run := c.NewRun()
 		run.Call(x.Add(1), write(mebibyte/2), x.Add(2)).OK()
 		run.Commit(1)
 		x.Is(103)
@@ -288,7 +293,8 @@ var responseCases = []Case{
 	}},
 	{Name: "L2/the databases of a request are prepared and settled concurrently", Layer: AdapterRule, Run: endsBranchesConcurrently},
 	{Name: "L2/a failed prepare replaces the response", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		table, run := Unique("deferred"), c.NewRun()
+		table := Unique("deferred")
+		run := c.NewRun()
 		c.A.Define(c, "CREATE TABLE "+table+" (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
 		r := run.Call(c.Row("b").Add(1), Exec("a", "INSERT INTO "+table+" VALUES (1), (1)"))
 		c.Check(r.Status == 500 && strings.Contains(string(r.Body), table) && !strings.Contains(string(r.Body), `"results"`), "want status 500 with the reason, got %v", r.Message)

@@ -78,7 +78,8 @@ func (c *C) Serve(steps ...Step) Result {
 
 // With sets the parameters of the header.
 func (r *Run) With(timeout, lockTimeout time.Duration) *Run {
-	r.Timeout, r.LockTimeout = timeout, lockTimeout
+	r.Timeout = timeout
+	r.LockTimeout = lockTimeout
 	return r
 }
 

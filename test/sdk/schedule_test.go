@@ -51,7 +51,8 @@ func isSerializationError(err error) bool {
 // globalExecutor begins a transaction of the application, in which each statement is a call of the service.
 func globalExecutor(c *C, service string) executor {
 	// The function asks the suite for its next steps, and so delivers the results of the last.
-	next, results := make(chan []Step), make(chan []string, 1)
+	next := make(chan []Step)
+	results := make(chan []string, 1)
 	ask := c.Ask(func(_ int, soFar Report) []Step {
 		results <- soFar.Results
 		select {
@@ -86,7 +87,8 @@ func globalExecutor(c *C, service string) executor {
 		}
 
 		if soFar, running := <-results; running {
-			values, before = soFar[len(before):], soFar
+			values = soFar[len(before):]
+			before = soFar
 			return values, true
 		}
 		if verdict(end) == "ok" || statement == "ROLLBACK" {
@@ -159,7 +161,8 @@ func (p *player) finish(transaction int, values []string, ok bool) string {
 	statement, rest := p.queues[transaction][0], p.queues[transaction][1:]
 	switch {
 	case !ok:
-		p.failed, rest = append(p.failed, transaction), nil
+		p.failed = append(p.failed, transaction)
+		rest = nil
 	case statement == "COMMIT":
 		p.committed = append(p.committed, transaction)
 	case strings.HasPrefix(statement, "SELECT"):

@@ -93,7 +93,8 @@ var serializableCases = []Case{
 		c.Check(reserveTwice(c, "serializable", serializableCaller) == "60", "the second step has broken the handler")
 
 		// Only PostgreSQL needs the first step, because InnoDB's serializable reads see the latest commit.
-		got, want := reserveTwice(c, "read-committed", serializableCaller), c.Dialect("120", "60")
+		got := reserveTwice(c, "read-committed", serializableCaller)
+		want := c.Dialect("120", "60")
 		c.Check(got == want, "without the first step, %s are reserved; want %s", got, want)
 	}},
 	{Name: "L17/a weaker level of a local transaction is raised", BothRoles: true, Run: func(c *C) {
@@ -114,7 +115,8 @@ var serializableCases = []Case{
 			hasty.Call(Try(x.add(10))).Answers(409, lockTimedOut)
 			c.Check(hasty.Prepared() == 0, "a branch without a receipt is still prepared")
 
-			writer, answered := c.NewSerializableRun(), c.Event("the writer has its receipt")
+			writer := c.NewSerializableRun()
+			answered := c.Event("the writer has its receipt")
 			wait := c.Go(func() { writer.Call(x.add(1)).OK(); answered.Set() })
 			linger()
 			c.Check(!answered.IsSet(), "the writer has not waited")
@@ -230,7 +232,8 @@ var serializableCases = []Case{
 		x, y := newLoneRow(c, "a"), newLoneRow(c, "b")
 
 		// The failed step of a hold that exists already would be forgotten at the next call.
-		first, failed := c.CallSerializable(x.read()), Call(stock(c).URL+"/serializable", c.CallSerializable(y.read(), x.add(1)), Fail(404))
+		first := c.CallSerializable(x.read())
+		failed := Call(stock(c).URL+"/serializable", c.CallSerializable(y.read(), x.add(1)), Fail(404))
 		c.Script(Serializable(first, Try(failed), c.CallSerializable(y.add(1))).With("hold", true)).Fails("rollback-only", cannotGoOn, "max holds", "call-back", "own calls have written")
 		x.is(100)
 		y.is(100)
@@ -262,7 +265,8 @@ var serializableCases = []Case{
 				return Reply(404, "none;serializable")
 			}
 			response := forwardSerializable(c, request)
-			response.Status, response.Header["Location"] = http.StatusSeeOther, []string{"/items/7"}
+			response.Status = http.StatusSeeOther
+			response.Header["Location"] = []string{"/items/7"}
 			return response
 		})
 		c.Script(Serializable(Try(Call(service+"/items", x.read())))).Fails("rollback-only")
@@ -307,9 +311,11 @@ var serializableCases = []Case{
 // reserveTwice races two reservations of 60 from a stock of 100, and returns the reserved total. The handler locks the
 // stock and adds up its reservations, in a local transaction at the given level. An ordinary request gets the lock first.
 func reserveTwice(c *C, level string, caller func(handler Step) Step) string {
-	item, reservations := newLoneRow(c, "a"), Unique("reservations")
+	item := newLoneRow(c, "a")
+	reservations := Unique("reservations")
 	c.A.Define(c, "CREATE TABLE "+reservations+" (n int)")
-	lock, total := item.query()+" FOR UPDATE", "SELECT 60 * count(*) FROM "+reservations
+	lock := item.query() + " FOR UPDATE"
+	total := "SELECT 60 * count(*) FROM " + reservations
 
 	reserveIfFree := c.Ask(func(_ int, soFar Report) []Step {
 		if soFar.Last() != "0" {
@@ -334,7 +340,8 @@ func reserveTwice(c *C, level string, caller func(handler Step) Step) string {
 
 // refusesReplica takes a function that starts a read replica of the database "b", and returns its port.
 func refusesReplica(c *C, start func() (port int)) {
-	x, pools := newLoneRow(c, "b"), c.Pools
+	x := newLoneRow(c, "b")
+	pools := c.Pools
 	pools.B.Port = start()
 	replica := c.StartApp(pools, "SERVICE_NAME=catalog")
 

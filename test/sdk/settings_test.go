@@ -35,7 +35,8 @@ var settingCases = []Case{
 		}
 		state := Outside(Query("strict", c.Dialect("SELECT pg_backend_pid() || string_agg(setting, ' ' ORDER BY name) FROM pg_settings "+
 			"WHERE name LIKE '%timeout' OR name LIKE '%isolation' OR name = 'synchronous_commit'", settings+")")))
-		x, before := c.Row("strict"), c.Script(state).OK().Last()
+		x := c.Row("strict")
+		before := c.Script(state).OK().Last()
 		for _, steps := range [][]Step{{x.Exec(1), c.Replies(200, "none"), x.Exec(1)}, {x.Exec(1), Fail(500)}, {Query("strict", x.Select())}} {
 			c.Request(steps...)
 			c.Script(state).OK(before)
@@ -73,7 +74,8 @@ var settingCases = []Case{
 		c.Request(x.Exec(1)).Fails(Any, "only")
 	}},
 	{Name: "H3/leaks: a read-only default does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
-		y, readOnly := c.Row("b"), Exec("b", "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
+		y := c.Row("b")
+		readOnly := Exec("b", "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
 		c.Holding(c.Call(readOnly, Try(y.Exec(1))), c.Call(y.Add(2))).OK("other")
 		y.Is(102)
 	}},
@@ -184,12 +186,14 @@ var tenantCases = []Case{
 		}
 	}},
 	{Name: "L6/a role ends with its local transaction", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		x, user := c.Row("a"), Query("a", "SELECT concat(current_user)")
+		x := c.Row("a")
+		user := Query("a", "SELECT concat(current_user)")
 		c.Request(Begin("a", Exec("a", "SET LOCAL ROLE "+clerkRole(c.A)), x.Add(1), user), user).OK(clerkRole(c.A), c.A.Name)
 		x.Is(101)
 	}},
 	{Name: "L6/overlapping transactions keep their own tenants", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		x, visible := c.Row("a"), visibleDocuments("a")
+		x := c.Row("a")
+		visible := visibleDocuments("a")
 		writer := Begin("a", visible, setLocalTenant("a", "bob"), x.Add(1), outer("a", visible), visible)
 		c.Transaction(Begin("a", setLocalTenant("a", "alice"), separate(writer), visible), visible).OK("nothing", Any, "alice", "bob", "alice", "nothing")
 		x.Is(101)
@@ -203,7 +207,8 @@ var tenantCases = []Case{
 		listed := newSetting(c, "")
 		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(c.A), listed: "alice"} {
 			for _, local := range []bool{true, false} {
-				x, change := c.Row("a"), changeUnseen(name, value, local)
+				x := c.Row("a")
+				change := changeUnseen(name, value, local)
 				c.Request(Begin("a", change), Try(x.Add(1))).Fails("rollback-only", "Declare its scope", "--setting "+name+"=")
 				c.Request(x.Add(1), Begin("a", change)).Fails("rollback-only", "Declare its scope")
 
@@ -243,7 +248,8 @@ var tenantCases = []Case{
 	}},
 	{Name: "L6/a hidden change that is declared for the transaction ends with it", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		name := newSetting(c, "transaction")
-		change, value := changeUnseen(name, "alice", true), valueOf(name)
+		change := changeUnseen(name, "alice", true)
+		value := valueOf(name)
 		c.Request(Begin("a", change, value), value, change, value).OK("alice", "unset", Any, "unset")
 
 		// The function is newer than the pool's connections, and computes the name.
@@ -254,13 +260,16 @@ var tenantCases = []Case{
 	}},
 	{Name: "L6/a hidden change ends with the value that a statement has given the session", Layer: DatabaseRule, On: []Engine{Postgres}, Declares: true, Run: func(c *C) {
 		name := newSetting(c, "transaction")
-		set, value := Exec("a", "SET "+name+" = 'alice'"), valueOf(name)
+		set := Exec("a", "SET "+name+" = 'alice'")
+		value := valueOf(name)
 		c.Transaction(Begin("a", set, changeUnseen(name, "bob", true), value), Begin("a", value)).OK("bob", "alice") // JPA keeps the connection of its transactions
 	}},
 	{Name: "L6/a hidden change that is declared for the session stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Declares: true, Run: func(c *C) {
 		c.UseStrict()
-		name, x := newSetting(c, "session"), c.Row("strict")
-		change, value := changeUnseen(name, "alice", false).With("db", "strict"), valueOf(name).With("db", "strict")
+		name := newSetting(c, "session")
+		x := c.Row("strict")
+		change := changeUnseen(name, "alice", false).With("db", "strict")
+		value := valueOf(name).With("db", "strict")
 
 		// No source is read, so neither a function that nobody calls nor a comment matters.
 		c.A.Define(c, "CREATE FUNCTION "+Unique("report")+"() RETURNS void LANGUAGE plpgsql AS $$ BEGIN -- Set local variables.\nSET LOCAL "+name+" = 1; END $$")
@@ -269,7 +278,8 @@ var tenantCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L6/overlapping transactions keep their own hidden settings", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
-		name, x := newSetting(c, "transaction"), c.Row("a")
+		name := newSetting(c, "transaction")
+		x := c.Row("a")
 		value := valueOf(name)
 		writer := Begin("a", value, changeUnseen(name, "bob", true), x.Add(1), outer("a", value), value)
 		enter := Query("a", "SELECT * FROM "+viewThatSets(c, name, "alice", true))
@@ -281,13 +291,15 @@ var tenantCases = []Case{
 		c.Transaction(Begin("a", c.Row("a").Add(1), Try(separate(Begin("a", choose))))).Fails("rollback-only", "overlap")
 	}},
 	{Name: "H3/leaks: a hidden change without a declared scope fails the run", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
-		name, x := newSetting(c, ""), c.Row("a")
+		name := newSetting(c, "")
+		x := c.Row("a")
 		change := c.Call(x.Add(1), Begin("a", changeUnseen(name, "alice", false)))
 		c.Holding(change, Try(c.Call(valueOf(name)))).Fails("rollback-only", "Declare its scope")
 		c.Holding(change).Fails("rollback-only")
 	}},
 	{Name: "L6/a function's comment refuses nothing", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		x, function := c.Row("a"), Unique("place")
+		x := c.Row("a")
+		function := Unique("place")
 		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE sql AS $$ -- This once used pg_advisory_lock(1).\nSELECT credit(%d, 1) $$", function, x.ID))
 		c.Transaction(Query("a", "SELECT "+function+"()")).OK("1")
 		x.Is(101)

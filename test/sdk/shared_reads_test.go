@@ -37,7 +37,8 @@ func survivors(c *C, y *Row) (sessions, writes []survivor) {
 			return []Step{onConnection("b", slices.Concat([]Step{plainRead(y), first}, steps, last)...)}
 		}
 	}
-	visible, reset := visibleDocuments("b"), Exec("b", "SET app.tenant = ''")
+	visible := visibleDocuments("b")
+	reset := Exec("b", "SET app.tenant = ''")
 	key, cursor := Unique(""), Unique("cursor")
 	declare := Exec("b", "DECLARE "+cursor+" CURSOR WITH HOLD FOR SELECT 'fetched'")
 
@@ -86,7 +87,8 @@ var sharedReadCases = []Case{
 	}},
 	{Name: "L1/shared reads: a caught failing read undoes nothing of an earlier call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		y := c.Row("b")
-		read, failing := plainRead(y), Try(failingReads("b")[0])
+		read := plainRead(y)
+		failing := Try(failingReads("b")[0])
 
 		for _, write := range []Step{y.Add(1), credit(y, 1)} {
 			c.Holding(c.Call(read, write, read), c.Call(read, read, failing)).OK("other")
@@ -96,7 +98,8 @@ var sharedReadCases = []Case{
 		y.Is(104)
 	}},
 	{Name: "L1/shared reads: a caught failing read leaves a transaction lock taken", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, read := Unique(""), plainRead(c.Row("b"))
+		key := Unique("")
+		read := plainRead(c.Row("b"))
 		lastsUntilCommit(c, c.B, key, read, advisory("xact_lock", key), read, read, Try(failingReads("b")[0]))
 	}},
 	{Name: "L1/shared reads: a caught failing read leaves an open result readable", Layer: AdapterRule, On: []Engine{Postgres}, Run: func(c *C) {
@@ -106,7 +109,8 @@ var sharedReadCases = []Case{
 	}},
 	{Name: "L1/shared reads: a write through a view commits if no later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		y := c.Row("b")
-		read, view := plainRead(y), creditThroughView(c, y, 1)
+		read := plainRead(y)
+		view := creditThroughView(c, y, 1)
 
 		c.Request(read, view, read).OK("100", "1", "101")
 		c.Request(read, Try(failingReads("b")[0]), view, view).OK("other", "1", "1")
@@ -114,7 +118,8 @@ var sharedReadCases = []Case{
 	}},
 	{Name: "L1/shared reads: a view that writes fails the run if a later read fails", On: onPostgres, BothRoles: true, Run: func(c *C) {
 		y := c.Row("b")
-		read, view := plainRead(y), creditThroughView(c, y, 1)
+		read := plainRead(y)
+		view := creditThroughView(c, y, 1)
 
 		for _, failing := range failingReads("b") {
 			c.Request(view, Try(failing)).Fails("rollback-only", "a read has written")
@@ -131,7 +136,8 @@ var sharedReadCases = []Case{
 	}},
 	{Name: "L1/shared reads: a view that writes or changes a setting fails a held call too", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		x := c.Row("a")
-		read, failing := plainRead(x), Try(failingReads("a")[0])
+		read := plainRead(x)
+		failing := Try(failingReads("a")[0])
 		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).Fails("rollback-only", "a read has written")
 
 		change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "transaction"), "alice", true))
@@ -155,7 +161,8 @@ var subtransactionCases = []Case{
 			}
 			return n
 		}
-		x, name := c.Row("a"), Unique("import")
+		x := c.Row("a")
+		name := Unique("import")
 		writes := func(n int) []Step { return slices.Repeat([]Step{x.Exec(1)}, n) }
 		onRoute := func(route string, steps ...Step) Step { return Call(c.App.URL+route, steps...) }
 

@@ -27,7 +27,8 @@ func replaceParameter(header, name, text string) string {
 
 var signingCases = []Case{
 	{Name: "headers/a malformed or repeated header is refused", Layer: AdapterRule, Run: func(c *C) {
-		never, valid := c.Never("the handler runs"), expiringIn(c, time.Minute)
+		never := c.Never("the handler runs")
+		valid := expiringIn(c, time.Minute)
 		refuses := func(values ...string) {
 			r := withHeader(c, never, values...)
 			c.Check(r.Status == 403 && r.Receipts() == "refused", "%q: %v", values, r.Message)
@@ -53,7 +54,8 @@ var signingCases = []Case{
 		refuses(FirstKey.SignRequest(valid), FirstKey.SignRequest(valid))
 	}},
 	{Name: "headers/a stranger cannot make a service join", Layer: AdapterRule, Run: func(c *C) {
-		never, header := c.Never("the handler runs"), expiringIn(c, time.Minute)
+		never := c.Never("the handler runs")
+		header := expiringIn(c, time.Minute)
 		withHeader(c, never, foreignKey.SignRequest(header)).Answers(403, "refused").Says(KeysVariable)
 
 		leaked := FirstKey.SignRequest(header)
@@ -91,7 +93,8 @@ var signingCases = []Case{
 		c.Transaction(c.InRun(1, c.Replies(409, "failed conflict of-a-new-kind"))).OK().Ran(2)
 	}},
 	{Name: "headers/during a rotation a service answers with the caller's key and calls with its first", Layer: ProtocolRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
+		x := c.Row("a")
+		run := c.NewRun()
 		run.Key = SecondKey
 		spy, _ := c.Spy() // Spy and Run verify the signatures
 		run.Call(x.Add(1), spy).OK()
@@ -99,7 +102,8 @@ var signingCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "headers/without a key an application joins nothing and calls nobody, but uses its databases", Once: true, Run: func(c *C) {
-		app, run := c.StartApp(c.Pools, KeysVariable+"="), c.unregisteredRun()
+		app := c.StartApp(c.Pools, KeysVariable+"=")
+		run := c.unregisteredRun()
 		run.App = app
 		for _, run.Key = range []Key{FirstKey, ""} {
 			run.Call(c.Never("the handler runs")).Answers(403, "refused").Says(KeysVariable)
@@ -121,7 +125,8 @@ var signingCases = []Case{
 		for _, signs := range []bool{false, true} {
 			foreign := func(status int, receipts string) Step {
 				return Call(c.Listen(func(request *Message) *Message {
-					h, reply := c.Sent(request), Reply(status)
+					h := c.Sent(request)
+					reply := Reply(status)
 					value := strings.ReplaceAll(receipts, "RUN", h.ID+":"+h.Run)
 					if signs {
 						value = foreignKey.SignResponse(request.Header, value)

@@ -38,7 +38,8 @@ var sqlCases = []Case{
 		x.Is(7)
 	}},
 	{Name: "SQL/a locking read keeps its lock until the commit", Layer: DatabaseRule, Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
+		x := c.Row("a")
+		run := c.NewRun()
 		run.Call(Begin("a", x.Read().With("lock", true))).OK("100")
 		c.Check(x.Locked(), "the row is not locked")
 		run.Commit(1)
@@ -53,7 +54,8 @@ var sqlCases = []Case{
 		for _, limit := range []string{"1", "0"} {
 			c.Script(Outside(Exec("strict", "SET sql_select_limit = "+limit))).OK()
 			x := c.Row("strict")
-			read, write := Query("strict", x.Select()+" LIMIT 1"), Query("strict", fmt.Sprintf("SELECT credit(%d, 1) LIMIT 1", x.ID))
+			read := Query("strict", x.Select()+" LIMIT 1")
+			write := Query("strict", fmt.Sprintf("SELECT credit(%d, 1) LIMIT 1", x.ID))
 
 			c.Transaction(write).OK("1")
 			c.Transaction(c.Call(write)).OK("1")
@@ -67,7 +69,8 @@ var sqlCases = []Case{
 		}
 	}},
 	{Name: "SQL/a counter that cannot be read counts as a write", Layer: DatabaseRule, Thorough: true, On: []Engine{MariaDB}, Run: func(c *C) {
-		x, pools := c.Row("b"), c.Pools
+		x := c.Row("b")
+		pools := c.Pools
 		pools.B.Port, _ = lossyRelay(c, pools.B.Port, func(request []byte) bool {
 			copy(request, bytes.ReplaceAll(request, []byte("Handler_update"), []byte("Handler_hidden")))
 			return false
@@ -110,8 +113,10 @@ var sqlCases = []Case{
 		}
 	}},
 	{Name: "SQL/advice: DDL runs before or after the transaction", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
-		x, table := c.Row("a"), Unique("t")
-		create, insert := Exec("a", "CREATE TABLE "+table+" (n int)"), Exec("a", "INSERT INTO "+table+" VALUES (1)")
+		x := c.Row("a")
+		table := Unique("t")
+		create := Exec("a", "CREATE TABLE "+table+" (n int)")
+		insert := Exec("a", "INSERT INTO "+table+" VALUES (1)")
 		c.Transaction(x.Add(1), create, insert).Fails(Any, "before or after the transaction")
 
 		c.Script(create, Transaction(x.Add(2), insert), Exec("a", "DROP TABLE "+table)).OK()
@@ -153,7 +158,8 @@ var sqlCases = []Case{
 		allOrNothing(c.Request(y.Add(1), x.Add(1), Exec("a", "RESET ALL")), x, y)
 	}},
 	{Name: "SQL/a procedure that fails after its first row commits nothing", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
-		x, procedure := c.Row("a"), Unique("transfer")
+		x := c.Row("a")
+		procedure := Unique("transfer")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN %s; SELECT 1; SIGNAL SQLSTATE '45000'; END", procedure, x.Update(-10)))
 		c.Request(Query("a", "CALL "+procedure+"()")).Fails(Any)
 	}},
@@ -177,7 +183,8 @@ var sqlCases = []Case{
 		c.Must(err)
 		notSetUp := &Database{Server: c.A.Server, Name: name}
 		pools := Pools{A: notSetUp.Pool(2), B: c.A.Pool(2), Strict: c.B.Pool(1)}
-		pools.B.Participant, pools.Strict.Participant = "", "nobody"
+		pools.B.Participant = ""
+		pools.Strict.Participant = "nobody"
 		app := c.StartApp(pools)
 		for pool, words := range map[string]string{"a": "concordat database setup", "b": "participant", "strict": "nobody"} {
 			r, err := app.Post(c.Context(), "/run", nil, Transaction(Exec(pool, "INSERT INTO accounts VALUES (0, 0)")))

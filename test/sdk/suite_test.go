@@ -73,8 +73,10 @@ func install(t *testing.T, nodes int, engines ...Engine) installation {
 	var list []*Database
 	for _, server := range started {
 		name := string(server.Engine)
-		a, b := server.NewDatabase(t, name+"-a", name+"-strict"), server.NewDatabase(t, name+"-b")
-		in.databases[server.Engine], list = [2]*Database{a, b}, append(list, a, b)
+		a := server.NewDatabase(t, name+"-a", name+"-strict")
+		b := server.NewDatabase(t, name+"-b")
+		in.databases[server.Engine] = [2]*Database{a, b}
+		list = append(list, a, b)
 	}
 	in.databases[Pgbouncer] = in.databases[Postgres]
 	quiet := []string{"--log-level", "warn"}

@@ -115,7 +115,8 @@ func (col *collector) expect(c *C, transaction Step, want ...string) (root *trac
 		if i < 0 {
 			return false
 		}
-		root, got = col.spans[i], col.paths("", col.spans[i])
+		root = col.spans[i]
+		got = col.paths("", col.spans[i])
 
 		missing := slices.Clone(want)
 		for _, path := range got {
@@ -138,7 +139,8 @@ func (col *collector) paths(prefix string, span *tracepb.Span) (paths []string) 
 		if participant := attribute(span, "participant"); participant != "" {
 			name += "(" + participant + ")"
 		}
-		paths, prefix = []string{prefix + name}, prefix+name+" > "
+		paths = []string{prefix + name}
+		prefix = prefix + name + " > "
 	}
 
 	for _, child := range col.spans {

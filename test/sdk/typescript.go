@@ -73,7 +73,8 @@ var typeScriptCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "TypeScript/a job queue with a pool of its own cannot add a job through a function", Layer: ProtocolRule, On: []Engine{Postgres}, Run: func(c *C) {
-		x, function := c.Row("a"), Unique("add_job")
+		x := c.Row("a")
+		function := Unique("add_job")
 		c.A.Define(c, "CREATE FUNCTION "+function+"() RETURNS void LANGUAGE sql AS '"+x.Update(1)+"'")
 		unwrapped := func(sql string) Step { return Step{"op": "unwrapped", "db": "a", "sql": sql} }
 
@@ -131,7 +132,8 @@ var typeScriptCases = []Case{
 		c.Transaction(x.Read(), Exec("a", set), Begin("a", x.Add(1))).Fails("rollback-only", "isolation")
 	}},
 	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit, and gets the query runner that has committed", Only: "typeorm+*", Run: func(c *C) {
-		app, x := c.StartApp(c.Pools, "TYPEORM_SUBSCRIBER=1"), c.Row("a")
+		app := c.StartApp(c.Pools, "TYPEORM_SUBSCRIBER=1")
+		x := c.Row("a")
 		hooked := func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) }
 
 		c.PostTo(app, "/run", nil, Transaction(hooked(c.Never("a hook after a rollback")), Fail(500))).Fails("other", "failed on purpose")

@@ -22,6 +22,7 @@ func TestTypeScriptOverhead(t *testing.T) {
 	pool := database.Pool(1)
 	bench := exec.Command("node", filepath.Join(Root(), "sdk", "typescript", "build", "bench.js"))
 	bench.Env = append(os.Environ(), "PGHOST="+pool.Host, fmt.Sprint("PGPORT=", pool.Port), "PGUSER="+pool.User, "PGPASSWORD="+pool.Password, "PGDATABASE="+pool.Database)
-	bench.Stdout, bench.Stderr = os.Stdout, os.Stderr
+	bench.Stdout = os.Stdout
+	bench.Stderr = os.Stderr
 	must(t, bench.Run())
 }

@@ -125,7 +125,9 @@ func (m *matrix) addCallers() {
 			m.callers = append(m.callers, caller{name: "token of " + name, id: id, token: m.token(id)})
 		}
 	}
-	ann, bob, eve := auth.Operator.Named("ann"), auth.Operator.Named("bob"), auth.Operator.Named("eve")
+	ann := auth.Operator.Named("ann")
+	bob := auth.Operator.Named("bob")
+	eve := auth.Operator.Named("eve")
 	issue := func(open func() (*auth.CA, error), validity time.Duration) *auth.Credentials {
 		ca, err := open()
 		m.must(ca, err)
@@ -133,7 +135,8 @@ func (m *matrix) addCallers() {
 		m.must(c, err)
 		return c
 	}
-	stolen, leaked := certs.For(ann), m.token(ann)
+	stolen := certs.For(ann)
+	leaked := m.token(ann)
 	m.callers = append(m.callers,
 		caller{name: "lowered operator", id: auth.Viewer.Named("bob"), certificate: certs.For(bob)},
 		caller{name: "no certificate"},
@@ -158,7 +161,8 @@ func (m *matrix) addCallers() {
 func (m *matrix) check(method, where string, c caller, ask func() string) {
 	var got string
 	eventually.True(m.T, where+" gets the policy", func() bool { got = ask(); return got != noVerdict })
-	cells, want := m.table[method], denied
+	cells := m.table[method]
+	want := denied
 	if cells == nil {
 		m.T.Fatalf("%s is served and has no row", method)
 	}
@@ -269,11 +273,14 @@ func (m *matrix) checkRoutes(node string) {
 	fill := strings.NewReplacer("{id}", "shop-1", "{name}", "seats?endpoints=unused:1", "{participant}", "seats")
 	for path, operations := range spec.Paths {
 		for verb, operation := range operations {
-			method, longest, body := operation.OperationID, 0, ""
+			method := operation.OperationID
+			longest := 0
+			body := ""
 			for name := range m.table {
 				service, short, _ := strings.Cut(name, ".")
 				if service != "Participant" && strings.HasPrefix(operation.OperationID, short) && len(short) > longest {
-					method, longest = name, len(short)
+					method = name
+					longest = len(short)
 				}
 			}
 			if verb == "post" {

@@ -44,7 +44,8 @@ func TestAccessControl(t *testing.T) {
 func falseFences(t *testing.T, e env) {
 	st, err := e.Client.Status(e.ctx(), e.MustLead().RPC)
 	e.must(st, err)
-	id, seats := st.GetClusterId(), pb.NewParticipantClient(e.dial(e.Participants["seats"].Endpoint, certs.For(auth.Node.Named("n1"))))
+	id := st.GetClusterId()
+	seats := pb.NewParticipantClient(e.dial(e.Participants["seats"].Endpoint, certs.For(auth.Node.Named("n1"))))
 	refuse := func(f *pb.Fence, want rpc.ErrorReason) {
 		f.Participant = "seats"
 		branch := &pb.BranchRef{Id: "x", Participant: "seats", Attempt: &pb.Attempt{Generation: 1, Term: 1, Sequence: 1}, Digest: make([]byte, 16)}
@@ -62,7 +63,8 @@ func falseFences(t *testing.T, e env) {
 }
 
 func clientScope(t *testing.T, e env) {
-	c, token := e.clientOf(shop), e.token(shop)
+	c := e.clientOf(shop)
+	token := e.token(shop)
 	follower := multiplexed{e.dial(e.Follower().RPC, certs.For(shop))}
 	watch, err := pb.NewCoordinatorClient(follower).Watch(e.ctx(), &pb.WatchRequest{})
 	e.must(watch, err)
@@ -93,7 +95,8 @@ func clientScope(t *testing.T, e env) {
 }
 
 func portScan(t *testing.T, e env) {
-	c, endpoints := e.clientOf(auth.Participant.Named("scanner")), []string{"127.0.0.1:1", e.Nodes[0].HTTP, e.Nodes[0].Raft, e.Participants["seats"].Endpoint}
+	c := e.clientOf(auth.Participant.Named("scanner"))
+	endpoints := []string{"127.0.0.1:1", e.Nodes[0].HTTP, e.Nodes[0].Raft, e.Participants["seats"].Endpoint}
 	answers := make([]string, len(endpoints))
 	var calls sync.WaitGroup
 	for i, endpoint := range endpoints {
@@ -143,7 +146,8 @@ func (e env) revoke(c *auth.Credentials) {
 
 func revokedStreams(t *testing.T, e env) {
 	viewer := auth.Viewer.Named("v")
-	c, token := certs.For(viewer), e.token(viewer)
+	c := certs.For(viewer)
+	token := e.token(viewer)
 	watch, err := pb.NewCoordinatorClient(e.dial(e.Follower().RPC, c)).Watch(e.ctx(), &pb.WatchRequest{})
 	e.must(watch, err)
 	e.must(watch.Recv())
@@ -176,7 +180,8 @@ func revokedParticipant(t *testing.T, e env) {
 
 func auditLog(t *testing.T, e env) {
 	ann := auth.Operator.Named("ann")
-	c, token := e.clientOf(ann), e.token(ann)
+	c := e.clientOf(ann)
+	token := e.token(ann)
 	e.send(token, "POST", "/v1/participants/seats:retry", "", "Concordat-Reason", "Störung").Expect(t, http.StatusOK)
 	e.must(e.clientOf(shop).Abort(e.ctx(), &pb.AbortRequest{Id: "shop-x"})) // not an operator
 	_, _ = c.AcceptInstance(access.WithReason(e.ctx(), "restored"), &pb.AcceptInstanceRequest{Name: "seats"})

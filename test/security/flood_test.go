@@ -266,7 +266,8 @@ func TestFloods(t *testing.T) {
 				}
 			}()
 			normal := c.throughput()
-			args, before := []string{"-n", "19", must(os.Executable())}, map[*localcluster.Node]int{}
+			args := []string{"-n", "19", must(os.Executable())}
+			before := map[*localcluster.Node]int{}
 			for _, n := range c.Nodes {
 				before[n] = memory(n, "VmRSS")
 				for port := range strings.FieldsSeq(f.ports) {
@@ -280,14 +281,16 @@ func TestFloods(t *testing.T) {
 				return string(regexp.MustCompile(`.*responses\n$`).Find(must(os.ReadFile(p.Log))))
 			}
 			eventually.True(t, "the attacker has connected", func() bool { return report() != "" })
-			ratio, growth := c.throughput()/normal, 0
+			ratio := c.throughput() / normal
+			growth := 0
 			for _, n := range c.Nodes {
 				growth = max(growth, memory(n, "VmHWM")-before[n])
 			}
 			dialed := time.Now()
 			must(pb.NewClusterClient(c.as(auth.Admin).grpc(t, c.Nodes[0].RPC)).Status(c.ctx(), &pb.StatusRequest{}))
 			t.Logf("%s: a new stock gRPC client is served after %d ms", f.name, time.Since(dialed).Milliseconds())
-			leader, killed := c.MustLead(), time.Now()
+			leader := c.MustLead()
+			killed := time.Now()
 			c.Kill(leader.Process)
 			c.commit()
 			failover := time.Since(killed)

@@ -36,8 +36,10 @@ func (c target) describe() *pb.DescribeResponse {
 
 // forgedPrepare returns a Prepare that the leader could have sent.
 func (c target) forgedPrepare(id string) *pb.PrepareRequest {
-	d, payload := c.describe(), cluster.Branch("seats", `{"op":"put","key":"forged","value":1}`).GetPayload()
-	attempt, digest := &pb.Attempt{Generation: d.GetGeneration(), Term: d.GetTerm(), Sequence: 1 << 40}, fsm.DigestOf(payload)
+	d := c.describe()
+	payload := cluster.Branch("seats", `{"op":"put","key":"forged","value":1}`).GetPayload()
+	attempt := &pb.Attempt{Generation: d.GetGeneration(), Term: d.GetTerm(), Sequence: 1 << 40}
+	digest := fsm.DigestOf(payload)
 	return &pb.PrepareRequest{
 		Fence:    &pb.Fence{ClusterId: d.GetClusterId(), Generation: d.GetGeneration(), Term: d.GetTerm(), Participant: "seats", Incarnation: d.GetIncarnation()},
 		Branch:   &pb.BranchRef{Id: id, Participant: "seats", Attempt: attempt, Digest: digest[:]},
@@ -65,7 +67,8 @@ func TestParticipantPort(t *testing.T) {
 		}
 
 		genuine, highest := c.forgedPrepare("genuine"), c.forgedPrepare("highest")
-		highest.Fence.Generation, highest.Fence.Term = math.MaxUint32, math.MaxUint64
+		highest.Fence.Generation = math.MaxUint32
+		highest.Fence.Term = math.MaxUint64
 		rollBack := func(a attacker, p *pb.PrepareRequest) error {
 			_, err := c.seats(a).Rollback(c.ctx(), &pb.RollbackRequest{Fence: p.GetFence(), Branch: p.GetBranch()})
 			return err
@@ -102,7 +105,8 @@ func (impostor) Commit(_ context.Context, r *pb.CommitRequest) (*pb.SettleRespon
 // an operator registers it.
 func impersonateParticipant(t *testing.T, c target) {
 	c.attack("replace the endpoint", func(a attacker) error {
-		listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(grpc.Creds(a.credentials()))
+		listener := must(net.Listen("tcp", "127.0.0.1:0"))
+		server := grpc.NewServer(grpc.Creds(a.credentials()))
 		pb.RegisterParticipantServer(server, impostor{victim: c.describe()})
 		go server.Serve(listener)
 		t.Cleanup(server.Stop)
@@ -171,7 +175,8 @@ func forgeCalls(t *testing.T, c target) {
 func TestCertificateOfARemovedNode(t *testing.T) {
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{})
-	removed, p := c.MustLead(), c.forgedPrepare("x")
+	removed := c.MustLead()
+	p := c.forgedPrepare("x")
 	other := c.Nodes[(slices.Index(c.Nodes, removed)+1)%len(c.Nodes)]
 	refusals := func(node string) (count int) {
 		a := c.as(auth.Node.Named(node))

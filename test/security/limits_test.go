@@ -101,7 +101,8 @@ func incompletePost(conn net.Conn) int {
 func TestIncompleteRequests(t *testing.T) {
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{Nodes: 1})
-	node, a := c.Nodes[0], c.as(mallory)
+	node := c.Nodes[0]
+	a := c.as(mallory)
 	expectDropped := func(name string, sent, kept int, dropped func() bool) {
 		t.Run(name, func(t *testing.T) {
 			var count atomic.Int64

@@ -29,7 +29,8 @@ func commandLine(p *localcluster.Process) string {
 
 func TestPasswordOnTheCommandLine(t *testing.T) {
 	inBothModes(t, func(t *testing.T, cfg localcluster.Config) {
-		cfg.Nodes, cfg.ServerArgs = 1, []string{"--alert-webhook", webhook}
+		cfg.Nodes = 1
+		cfg.ServerArgs = []string{"--alert-webhook", webhook}
 		if cfg.Insecure {
 			if line := commandLine(cluster.Start(t, cfg).Nodes[0].Process); !strings.Contains(line, password) {
 				t.Errorf("the command line is %q", line)
@@ -48,7 +49,8 @@ func TestPasswordOnTheCommandLine(t *testing.T) {
 func TestFilesAndLogs(t *testing.T) {
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{Nodes: 1, Env: []string{"CONCORDAT_ALERT_WEBHOOK=" + webhook, "CONCORDAT_LOG_LEVEL=trace", "CONCORDAT_ALERT_AFTER=10ms"}})
-	node, seats := c.Nodes[0], c.Participants["seats"]
+	node := c.Nodes[0]
+	seats := c.Participants["seats"]
 	token := must(c.Client.CreateToken(c.ctx(), &pb.CreateTokenRequest{Identity: "operator/ann"})).GetSecret()
 	const injected = `x\nFORGED \u001b[2J`
 	for _, bearer := range []string{token + "x", token} {

@@ -51,7 +51,8 @@ func scanFrame(number uint64) *pb.CallFrame {
 // unreadScans makes count calls, and returns when the server closes the connection.
 func unreadScans(count int, multiplexed bool) func(net.Conn) {
 	return func(conn net.Conn) {
-		client, ctx := grpcOver(conn), context.Background()
+		client := grpcOver(conn)
+		ctx := context.Background()
 		defer client.Close()
 		carry, err := pb.NewCallsClient(client).Carry(ctx)
 		if err != nil {
@@ -80,7 +81,8 @@ func TestUnreadResponses(t *testing.T) {
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{Nodes: 1})
 	c.storeLargeValues()
-	node, a := c.Nodes[0], c.as(mallory)
+	node := c.Nodes[0]
+	a := c.as(mallory)
 	evictions := func() string {
 		_, rest, _ := strings.Cut(cluster.Request(c.ctx(), "GET", c.URL(node)+"/metrics", nil, "").Body, "\nconcordat_evictions_total ")
 		return strings.Fields(rest)[0]
@@ -114,7 +116,8 @@ func TestUnreadResponses(t *testing.T) {
 		t.Fatalf("%s evictions without an attack", n)
 	}
 	expectClosed := func(name, address string, conns int, use func(net.Conn)) {
-		before, closed := evictions(), new(atomic.Bool)
+		before := evictions()
+		closed := new(atomic.Bool)
 		for range conns {
 			conn := must(a.dial(t.Context(), address))
 			go func() { use(conn); closed.Store(true) }()

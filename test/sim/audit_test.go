@@ -45,7 +45,8 @@ func (l *load) resolveUnknown() {
 		case err != nil:
 			l.sim.fail("%s: cannot determine the outcome: %v", t.id, err)
 		default:
-			t.outcome, t.reason = r.GetOutcome(), r.GetReason()
+			t.outcome = r.GetOutcome()
+			t.reason = r.GetReason()
 		}
 	}
 }
@@ -75,7 +76,8 @@ func (l *load) audit(all map[string]string) {
 			t.outcome = pb.Outcome_COMMIT // inferred from the data
 		}
 	}
-	sum, final := 0, &txn{id: "final read", outcome: pb.Outcome_COMMIT, began: time.Now(), ended: time.Now().Add(1)}
+	sum := 0
+	final := &txn{id: "final read", outcome: pb.Outcome_COMMIT, began: time.Now(), ended: time.Now().Add(1)}
 	for _, key := range slices.Sorted(maps.Keys(all)) {
 		if strings.Contains(key, "/list/") {
 			l.recordRead(final, key, []byte(all[key]))
@@ -101,7 +103,8 @@ func (l *load) audit(all map[string]string) {
 // history converts t for the checker of strict serializability.
 func (t *txn) history(began time.Time) *history.Txn {
 	h := &history.Txn{ID: t.id, Outcome: history.Unknown, Ops: t.ops}
-	h.Call, h.Return = int64(t.began.Sub(began)), int64(cmp.Or(t.ended, time.Now()).Sub(began))
+	h.Call = int64(t.began.Sub(began))
+	h.Return = int64(cmp.Or(t.ended, time.Now()).Sub(began))
 	switch {
 	case t.outcome == pb.Outcome_COMMIT:
 		h.Outcome = history.Committed

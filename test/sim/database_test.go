@@ -149,7 +149,8 @@ func (db *database) record() (d fsm.Database) {
 
 // inUse reports whether the cluster has admitted the primary, and has written that to its row.
 func (db *database) inUse() bool {
-	d, s := db.record(), db.primary()
+	d := db.record()
+	s := db.primary()
 	return d.Admitted() && d.Instance == instanceOf(s) && s.Admitted() && s.Row().Epoch == d.Epoch
 }
 

@@ -225,7 +225,8 @@ func agentSleeps(n *nemesis, name string) bool {
 		return false
 	}
 
-	host, former := n.pick(db.agents), db.primary()
+	host := n.pick(db.agents)
+	former := db.primary()
 	former.SetBusy(true) // so that it collects such branches
 	n.wait()
 	n.net.Freeze(host)
@@ -282,7 +283,8 @@ func (db *database) allAgentsAnswer() bool {
 // splitsAgents leaves one agent with a former primary that can still commit. So the operator must choose.
 func splitsAgents(n *nemesis, name string) bool {
 	db := n.databases[name]
-	former, behind := db.primary(), n.pick(db.agents)
+	former := db.primary()
+	behind := n.pick(db.agents)
 	defer db.redirect(behind)
 
 	split := n.staysWithPrimary(db, func() {

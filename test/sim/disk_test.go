@@ -48,9 +48,13 @@ func (d *disk) around(_, operation string, call func() error) error {
 // write runs call subject to the current faults.
 func (d *disk) write(call func() error) error {
 	d.mu.Lock()
-	pause, wait, err := time.Until(d.pausedUntil), upTo(d.random, d.latency+d.slow+1)+d.stall, d.fail
+	pause := time.Until(d.pausedUntil)
+	wait := upTo(d.random, d.latency+d.slow+1) + d.stall
+	err := d.fail
 	applied := d.random.IntN(2) == 0 // although the write fails
-	d.fail, d.slowed, d.failed = nil, d.slowed || d.slow > 0, d.failed || err != nil
+	d.fail = nil
+	d.slowed = d.slowed || d.slow > 0
+	d.failed = d.failed || err != nil
 	d.mu.Unlock()
 	if pause > 0 && sleep(d.alive, pause) != nil {
 		return errCrashed

@@ -18,7 +18,8 @@ func TestHealthyParticipantStaysFree(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			p := defaultProfile()
-			p.clients, p.callFaultRate = 0, 0
+			p.clients = 0
+			p.callFaultRate = 0
 			simulate(t, 1, p, func(sim *simulation, _ *load) {
 				submit := func(id string, wait pb.Wait, budget time.Duration, hosts ...string) {
 					req := &pb.SubmitRequest{Id: &id, Wait: wait, Timeout: durationpb.New(budget)}

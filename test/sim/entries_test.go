@@ -16,7 +16,10 @@ func TestOneEntryPerTransaction(t *testing.T) {
 	t.Parallel()
 	const transactions = 20
 	p := defaultProfile()
-	p.nodeDisk, p.participantDisk, p.latency, p.callFaultRate = time.Millisecond, time.Millisecond, 100*time.Microsecond, 0
+	p.nodeDisk = time.Millisecond
+	p.participantDisk = time.Millisecond
+	p.latency = 100 * time.Microsecond
+	p.callFaultRate = 0
 	p.clients = 0
 	simulate(t, 1, p, func(sim *simulation, _ *load) {
 		idleIndex := func() (index uint64) {

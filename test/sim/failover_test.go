@@ -24,7 +24,9 @@ func TestFailoverTime(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			p := defaultProfile()
-			p.nodeDisk, p.latency, p.callFaultRate = 2*time.Millisecond, 200*time.Microsecond, 0
+			p.nodeDisk = 2 * time.Millisecond
+			p.latency = 200 * time.Microsecond
+			p.callFaultRate = 0
 			simulate(t, 1, p, func(sim *simulation, _ *load) {
 				took := make([]time.Duration, 11)
 				for i := range took {
@@ -43,7 +45,8 @@ func TestFailoverTime(t *testing.T) {
 // failover crashes the leader, returns the time until another node serves, and restarts the crashed node.
 func (sim *simulation) failover(closes bool) time.Duration {
 	sim.mustPoll(time.Minute, "all nodes follow a leader", func() bool { return sim.compareStates() == 1 && sim.leader() != "" })
-	old, began := sim.processes[sim.leader()], time.Now()
+	old := sim.processes[sim.leader()]
+	began := time.Now()
 	old.crash(closes)
 	sim.mustPoll(time.Minute, "a new leader", func() bool { return sim.leader() != "" })
 	took := time.Since(began)
@@ -58,7 +61,8 @@ func (sim *simulation) failover(closes bool) time.Duration {
 func TestCommitInTheBacklog(t *testing.T) {
 	t.Parallel()
 	p := defaultProfile()
-	p.clients, p.callFaultRate = 0, 0
+	p.clients = 0
+	p.callFaultRate = 0
 	simulate(t, 1, p, func(sim *simulation, _ *load) {
 		old := sim.leader()
 		sim.net.SlowDown(old, "p1", 100*time.Millisecond)

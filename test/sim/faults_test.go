@@ -213,7 +213,8 @@ func (n *nemesis) isolate(host string, others []string, inbound, outbound bool) 
 
 // paused blocks a process's network and disk. Its clocks and goroutines keep running.
 func paused(n *nemesis, host string) bool {
-	d, until := n.processes[host].disk.Load(), time.Now().Add(n.duration())
+	d := n.processes[host].disk.Load()
+	until := time.Now().Add(n.duration())
 	n.net.Freeze(host)
 	d.withLock(func() { d.pausedUntil = until })
 	time.Sleep(time.Until(until)) // paces the faults, in virtual time
@@ -336,7 +337,8 @@ func (n *nemesis) checkNoOpenBranch(host string) {
 func (n *nemesis) copyData(host string) (dir, copied string) {
 	p := n.processes[host]
 	p.crash(true)
-	dir, copied = p.dir(), p.dir()+".copy"
+	dir = p.dir()
+	copied = p.dir() + ".copy"
 	n.check(os.CopyFS(copied, os.DirFS(dir)))
 	n.check(p.start())
 	return dir, copied
@@ -392,7 +394,8 @@ func cloned(n *nemesis, host string) bool {
 	defer os.RemoveAll(copied)
 	cfg := n.processes[host].clusterConfig(newDisk(n.newRandom(), 0))
 	cfg.Listener = n.net.Listen("clone:7101")
-	cfg.DataDir, cfg.Secure = copied, n.issue(auth.Node.Named(host)).SecureRaft
+	cfg.DataDir = copied
+	cfg.Secure = n.issue(auth.Node.Named(host)).SecureRaft
 	cfg.Dial = n.net.Dialer("clone")
 	clone, err := cluster.Open(cfg)
 	if err == nil {

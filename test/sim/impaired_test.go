@@ -79,7 +79,8 @@ func TestImpairedLeader(t *testing.T) {
 			p.participantDisk = 10 * time.Millisecond
 			simulate(t, 1, p, func(sim *simulation, l *load) {
 				before := sim.commitsDuring(window)
-				old, healed := sim.leader(), make(chan struct{})
+				old := sim.leader()
+				healed := make(chan struct{})
 				go func() {
 					defer close(healed)
 					impair(sim, old, time.Now().Add(resumeWithin+window))

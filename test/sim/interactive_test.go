@@ -30,7 +30,9 @@ const (
 // interactive returns p with callers of interactive transactions in place of its clients. The retention is short, so
 // that a caller can hang for longer.
 func (p profile) interactive() profile {
-	p.databases, p.clients, p.retention = []string{"d1", "d2"}, 0, p.retention/12+2*time.Second
+	p.databases = []string{"d1", "d2"}
+	p.clients = 0
+	p.retention = p.retention/12 + 2*time.Second
 	p.faultInterval /= 4 // a virtual minute costs more, so the runs are shorter
 	return p
 }
@@ -71,7 +73,8 @@ type caller struct {
 // startRuns starts runs until ctx is done.
 func (l *load) startRuns(ctx context.Context) {
 	const host = "c0"
-	c, random := &caller{load: l, client: l.sim.newClient(host)}, l.sim.newRandom()
+	c := &caller{load: l, client: l.sim.newClient(host)}
+	random := l.sim.newRandom()
 	options := append((&process{sim: l.sim, host: host}).dialOptions(), rpc.WithCredentials(l.sim.issue(auth.Operator.Named(host))))
 	for _, address := range l.sim.addresses() {
 		c.nodes = append(c.nodes, must(rpc.Dial(address, options...)))
@@ -86,11 +89,14 @@ func (l *load) startRuns(ctx context.Context) {
 		r := &run{caller: c, random: l.sim.newRandom(), timeout: 50*time.Millisecond + upTo(random, maxRunTimeout), servers: map[string]*appdb.Server{}}
 		r.req = &pb.SubmitRequest{Id: new(fmt.Sprint("i-", n)), Run: fmt.Sprintf("run%05d", n), Wait: pb.Wait_COMPLETED}
 		if r.chance(3) { // neighbours may choose the same id
-			r.req.Id, r.req.ChosenId = new(fmt.Sprint("chosen-", n/4)), true
+			r.req.Id = new(fmt.Sprint("chosen-", n/4))
+			r.req.ChosenId = true
 		}
 		l.all.Go(func() {
 			l.mu.Lock()
-			l.runs, l.next, l.open = append(l.runs, r), l.next+1, l.open+1
+			l.runs = append(l.runs, r)
+			l.next++
+			l.open++
 			l.mu.Unlock()
 			r.end = r.execute()
 			l.sim.trace(host, "%s: %s, reports %v", r, r.end, r.told)
@@ -107,7 +113,8 @@ func (r *run) execute() string {
 	if err != nil || status.GetLeader() == "" { // without a leader, no new run starts (L8)
 		return "no leader"
 	}
-	r.req.Since, r.started = new(status.GetIndex()), time.Now()
+	r.req.Since = new(status.GetIndex())
+	r.started = time.Now()
 	switch worked := r.work(); {
 	case !worked, r.chance(10):
 		r.settleOwn(pb.Outcome_ABORT) // it has sent no Submit (A3)
@@ -219,7 +226,8 @@ func (r *run) submit() string {
 func (r *run) tell(outcome pb.Outcome) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.told, r.toldAt = outcome, time.Now()
+	r.told = outcome
+	r.toldAt = time.Now()
 }
 
 // awaitsCommit reports whether the branch of a receipt is prepared on the server that the cluster uses. With failovers,
@@ -256,7 +264,8 @@ func (r *run) settleOwn(outcome pb.Outcome) {
 
 // release tries the Release at each node for one second in all, and returns the outcome if that is certain.
 func (r *run) release() pb.Outcome {
-	ctx, req := r.sim.within(time.Second), &pb.ReleaseRequest{Id: r.req.GetId(), Run: r.req.GetRun(), Since: r.req.Since, Receipts: r.receipts()}
+	ctx := r.sim.within(time.Second)
+	req := &pb.ReleaseRequest{Id: r.req.GetId(), Run: r.req.GetRun(), Since: r.req.Since, Receipts: r.receipts()}
 	for _, i := range r.random.Perm(len(r.nodes)) {
 		if resp, err := pb.NewCoordinatorClient(r.nodes[i]).Release(ctx, req); err == nil {
 			return resp.GetOutcome()
@@ -269,7 +278,8 @@ func (r *run) release() pb.Outcome {
 // and those that are left to an operator: after an incomplete check (F6).
 func (sim *simulation) awaitDatabases(except uint32) {
 	for _, host := range sim.profile.databases {
-		db, uncheckedBelow := appdb.Connect(sim.databases[host].primary()), sim.databases[host].uncheckedBelow.Load()
+		db := appdb.Connect(sim.databases[host].primary())
+		uncheckedBelow := sim.databases[host].uncheckedBelow.Load()
 		sim.mustPoll(maxRunTimeout+quiescenceTimeout, "no branch is prepared at "+host, func() bool {
 			mustEnd := func(b receipt.Branch) bool { return b.Generation != except && b.Epoch >= uncheckedBelow }
 			submittedMustEnd := func(b resource.PreparedBranch) bool {
@@ -307,7 +317,8 @@ func (r *run) states() map[appdb.State][]string {
 		}
 	}
 	for _, b := range r.req.GetBranches() {
-		host, state := b.GetParticipant(), appdb.RolledBack
+		host := b.GetParticipant()
+		state := appdb.RolledBack
 		if r.sim.databases[host] != nil {
 			continue
 		}
@@ -329,7 +340,8 @@ func (r *run) states() map[appdb.State][]string {
 // auditRuns checks that each run is all or nothing, and that its caller was told the truth. A branch that is still
 // prepared, as after a restore, can go either way.
 func (l *load) auditRuns() {
-	sim, winners := l.sim, map[string]*run{}
+	sim := l.sim
+	winners := map[string]*run{}
 	for _, r := range l.runs {
 		states := r.states()
 		committed, rolledBack := states[appdb.Committed], states[appdb.RolledBack]

@@ -126,7 +126,8 @@ func (l *load) plainRead(c *client.Client, random *rand.Rand) {
 	if err != nil {
 		return // a read may fail; only wrong results are violations
 	}
-	t.ended, t.outcome = time.Now(), pb.Outcome_COMMIT
+	t.ended = time.Now()
+	t.outcome = pb.Outcome_COMMIT
 	for _, item := range items {
 		l.recordRead(t, host+"/"+item.GetKey(), item.GetValueJson())
 	}
@@ -180,7 +181,8 @@ func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 	}
 	r, err := c.Submit(ctx, req)
 	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok { // resolve it by id (P10)
-		t.id, t.since = unknown.ID, unknown.Since
+		t.id = unknown.ID
+		t.since = unknown.Since
 		if r, err = c.Abort(l.sim.within(clientTimeout), &pb.AbortRequest{Id: t.id, Since: &t.since}); err != nil {
 			err = &rpc.UnknownOutcome{ID: t.id, Since: t.since, Err: err}
 		}
@@ -223,7 +225,9 @@ func (l *load) recordResponse(t *txn, r *pb.TransactionResponse, err error) {
 		t.rejected = !errors.As(err, new(*rpc.UnknownOutcome)) && rpc.ReasonOf(err) != rpc.ReasonExpired
 		return
 	}
-	t.id, t.outcome, t.reason = r.GetId(), r.GetOutcome(), r.GetReason()
+	t.id = r.GetId()
+	t.outcome = r.GetOutcome()
+	t.reason = r.GetReason()
 	if t.outcome != pb.Outcome_COMMIT {
 		return
 	}

@@ -104,7 +104,8 @@ func rejoins(n *nemesis, host string) bool {
 
 // grows adds two nodes at once, lets one of them lead, and removes both at once.
 func grows(n *nemesis, _ string) bool {
-	n4, n5 := &process{sim: n.simulation, host: "n4"}, &process{sim: n.simulation, host: "n5"}
+	n4 := &process{sim: n.simulation, host: "n4"}
+	n5 := &process{sim: n.simulation, host: "n5"}
 	both := func(change func(*process)) {
 		var other sync.WaitGroup
 		other.Go(func() { change(n4) })

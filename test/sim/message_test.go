@@ -60,7 +60,8 @@ func (m *messages) intercept(ctx context.Context, method string, req, reply any,
 	// removal may legitimately begin if it arrives again later (P10).
 	if x.duplicateAfter > 0 && err == nil && m.ended.Err() == nil {
 		// Clone the request: the client reuses the message with another id.
-		sent, fresh := proto.Clone(req.(proto.Message)), reply.(proto.Message).ProtoReflect().New().Interface()
+		sent := proto.Clone(req.(proto.Message))
+		fresh := reply.(proto.Message).ProtoReflect().New().Interface()
 		m.late.Go(func() {
 			if sleep(m.ended, x.duplicateAfter) == nil {
 				ctx, cancel := context.WithTimeout(m.ended, 5*time.Second)

@@ -293,7 +293,8 @@ func (o *operator) auditCommit(list *pb.ListLostCommitsResponse, r submittedRun)
 		}
 
 		warned := func(a acceptance) bool {
-			d, committed := a.list.GetDatabase(), o.firstCommit(b)
+			d := a.list.GetDatabase()
+			committed := o.firstCommit(b)
 			covered := committed.IsZero() || d.GetCannotTellSince() == nil || !committed.Before(d.GetCannotTellSince().AsTime())
 			return d.GetCannotTell() && covered && a.at.After(r.submitted) && b.on(a.server).State == appdb.Absent
 		}
@@ -307,7 +308,8 @@ func (o *operator) auditCommit(list *pb.ListLostCommitsResponse, r submittedRun)
 // that nobody has accepted (F6).
 func (o *operator) auditListed(list *pb.ListLostCommitsResponse, runs []submittedRun) {
 	for _, id := range idsOf(list) {
-		missing, accepted := false, o.acceptsLoss
+		missing := false
+		accepted := o.acceptsLoss
 		for _, r := range runs {
 			if r.req.GetId() != id || r.aborted {
 				continue

@@ -32,13 +32,16 @@ type moment map[*run][]appdb.State
 
 // pauseOften takes snapshots and restore points until ctx is done. Its calls are subject to faults, and it is often late.
 func (l *load) pauseOften(ctx context.Context) {
-	c, random := l.sim.newClient("c9"), l.sim.newRandom()
+	c := l.sim.newClient("c9")
+	random := l.sim.newRandom()
 	defer c.Close()
 
 	for sleep(ctx, upTo(random, 500*time.Millisecond)) == nil {
-		take, what := l.takeSnapshots, "snapshots"
+		take := l.takeSnapshots
+		what := "snapshots"
 		if !l.sim.profile.failovers && random.IntN(3) == 0 { // a failover would find stamps, and call the operator
-			take, what = l.takePoint, "points"
+			take = l.takePoint
+			what = "points"
 		}
 
 		m := take(c, random)
@@ -109,7 +112,8 @@ func (l *load) observe(m moment, db *database, server *appdb.Server) {
 	for _, r := range runs {
 		for _, b := range db.branchesOf(r) {
 			// An operator may have accepted the loss of a branch that is not known to be of the current epoch.
-			state, mayBeLost := b.on(server).State, l.sim.profile.failovers && b.epoch != server.Row().Epoch
+			state := b.on(server).State
+			mayBeLost := l.sim.profile.failovers && b.epoch != server.Row().Epoch
 			if state == appdb.Committed || !mayBeLost {
 				m[r] = append(m[r], state)
 			}

@@ -86,9 +86,11 @@ func rpcAddress(host string) string { return host + ":7001" }
 
 // start starts the process. Calls of start, crash and stop must not be concurrent.
 func (p *process) start() error {
-	start, latency := p.startParticipant, p.sim.profile.participantDisk
+	start := p.startParticipant
+	latency := p.sim.profile.participantDisk
 	if p.isNode() {
-		start, latency = p.startNode, p.sim.profile.nodeDisk
+		start = p.startNode
+		latency = p.sim.profile.nodeDisk
 	}
 	p.disk.Store(newDisk(p.sim.newRandom(), latency))
 	p.exitRequested.Store(false)
@@ -103,17 +105,21 @@ func (p *process) clusterConfig(d *disk) cluster.Config {
 	sim := p.sim
 	cfg := cluster.DefaultConfig()
 	cfg.Logger = blockingLogger{sim.logger(p.host), p}
-	cfg.NodeID, cfg.DataDir = p.host, p.dir()
+	cfg.NodeID = p.host
+	cfg.DataDir = p.dir()
 	for _, host := range sim.nodeHosts {
 		cfg.Peers = append(cfg.Peers, cluster.Peer{ID: host, Address: sim.processes[host].raftAddress()})
 	}
 	if sim.processes[p.host] == nil { // a temporary member
-		cfg.Peers, cfg.Address = nil, p.raftAddress()
+		cfg.Peers = nil
+		cfg.Address = p.raftAddress()
 	}
 	cfg.Dial = sim.net.Dialer(p.host)
-	cfg.Disk, cfg.Fatal = d.around, p.fatal
+	cfg.Disk = d.around
+	cfg.Fatal = p.fatal
 	cfg.Wall = p.wall
-	cfg.SnapshotThreshold, cfg.SnapshotInterval = sim.profile.snapshotEvery, 5*time.Second
+	cfg.SnapshotThreshold = sim.profile.snapshotEvery
+	cfg.SnapshotInterval = 5 * time.Second
 	cfg.TrailingLogs = sim.profile.snapshotEvery / 2
 	return cfg
 }
@@ -123,15 +129,18 @@ func (p *process) nodeConfig(d *disk) node.Config {
 	cfg := node.DefaultConfig()
 	cfg.Logger = sim.logger(p.host)
 	cfg.Cluster = p.clusterConfig(d)
-	cfg.Credentials, cfg.Dial = sim.issue(auth.Node.Named(p.host)), p.dialOptions()
+	cfg.Credentials = sim.issue(auth.Node.Named(p.host))
+	cfg.Dial = p.dialOptions()
 	cfg.Retention = node.Retention{Age: sim.profile.retention, Count: 50, Outcomes: 200_000}
 	cfg.DiskReserve = 0
 	return cfg
 }
 
 func (p *process) startNode() error {
-	cfg, listen := p.nodeConfig(p.disk.Load()), p.sim.net.Listen
-	cfg.Advertise, cfg.HTTPAdvertise = rpcAddress(p.host), p.host+":7201"
+	cfg := p.nodeConfig(p.disk.Load())
+	listen := p.sim.net.Listen
+	cfg.Advertise = rpcAddress(p.host)
+	cfg.HTTPAdvertise = p.host + ":7201"
 	cfg.RPCListener, cfg.HTTPListener, cfg.Cluster.Listener = listen(cfg.Advertise), listen(cfg.HTTPAdvertise), listen(p.raftAddress())
 	n, err := node.Start(cfg)
 	if err == nil {
@@ -147,7 +156,8 @@ func (p *process) startParticipant() (err error) {
 	name := p.host
 	var rm resource.Manager
 	if p.db != nil {
-		name, rm = p.db.name, p.db.connect(p.host)
+		name = p.db.name
+		rm = p.db.connect(p.host)
 	} else {
 		ctx := context.WithValue(context.Background(), agent.SimulationKey{}, agent.Simulation{Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
 		s.kv, err = kv.Open(ctx, kv.Options{Dir: p.dir(), Work: kv.Operations, Name: p.host, Logger: agent.Slog(log), Fatal: p.fatal})
@@ -160,8 +170,12 @@ func (p *process) startParticipant() (err error) {
 		return err
 	}
 	cfg := agent.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = name, rm, s.nodes, log
-	cfg.Credentials, cfg.Guard = creds, access.NewGuard(creds.Self().Identity, creds, log)
+	cfg.Name = name
+	cfg.ResourceManager = rm
+	cfg.Cluster = s.nodes
+	cfg.Logger = log
+	cfg.Credentials = creds
+	cfg.Guard = access.NewGuard(creds.Self().Identity, creds, log)
 	cfg.Guard.Leader = s.nodes
 	if s.server, err = agent.Open(context.Background(), cfg); err != nil {
 		return err
@@ -202,7 +216,8 @@ func (p *process) stop() {
 
 // close stops the node or participant and waits for its goroutines.
 func (p *process) close() {
-	n, s := p.node.Swap(nil), p.store.Swap(nil)
+	n := p.node.Swap(nil)
+	s := p.store.Swap(nil)
 	var err error
 	if n != nil {
 		err = n.Close()

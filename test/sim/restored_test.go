@@ -122,7 +122,8 @@ func TestPresumedAbort(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			p := defaultProfile()
-			p.nodeDisk, p.callFaultRate = 2*time.Millisecond, 0
+			p.nodeDisk = 2 * time.Millisecond
+			p.callFaultRate = 0
 			simulate(t, 1, p, func(sim *simulation, _ *load) {
 				for _, host := range c.down {
 					sim.processes[host].crash(false)
@@ -154,7 +155,8 @@ func (sim *simulation) timeToPresumedAbort() time.Duration {
 func TestNewLeaderWaitsForAnAgent(t *testing.T) {
 	t.Parallel()
 	p := defaultProfile().interactive()
-	p.nodeDisk, p.callFaultRate = 2*time.Millisecond, 0
+	p.nodeDisk = 2 * time.Millisecond
+	p.callFaultRate = 0
 	simulate(t, 1, p, func(sim *simulation, l *load) {
 		l.stop()
 		status := must(sim.client.Status(sim.ctx, ""))
@@ -172,7 +174,8 @@ func TestNewLeaderWaitsForAnAgent(t *testing.T) {
 		orphan := prepare("d2", "orphan", time.Millisecond)
 		conn := must(rpc.Dial(rpcAddress(sim.leader()), rpc.WithDialer(sim.net.Dialer("h")), rpc.WithCredentials(sim.issue(auth.Operator.Named("h")))))
 		defer conn.Close()
-		leader, began := pb.NewCoordinatorClient(conn), time.Now()
+		leader := pb.NewCoordinatorClient(conn)
+		began := time.Now()
 		var all sync.WaitGroup
 		defer all.Wait()
 		succeedsAfter := func(name string, earliest time.Duration, call func(context.Context) error) {

@@ -89,14 +89,18 @@ func runSeeds(t *testing.T, minute time.Duration, workload func(profile) profile
 	t.Parallel()
 	kinds = selectFaults(kinds, func(f fault) bool { return strings.Contains(f.name, *only) })
 	var mu sync.Mutex // guards total
-	total, began := counts{}, time.Now()
+	total := counts{}
+	began := time.Now()
 	t.Run("seeds", func(all *testing.T) {
 		for _, seed := range listSeeds() {
 			all.Run(fmt.Sprint(seed), func(t *testing.T) {
 				parallelSeed(all, t)
-				p, kinds, seen := defaultProfile(), kinds, counts{}
+				p := defaultProfile()
+				kinds := kinds
+				seen := counts{}
 				if *swarm {
-					p, kinds = randomProfile(seed), randomSubset(kinds, seed)
+					p = randomProfile(seed)
+					kinds = randomSubset(kinds, seed)
 				}
 				simulate(t, seed, workload(p), func(sim *simulation, l *load) { sim.run(l, kinds, time.Duration(*minutes)*minute, seen) })
 				mu.Lock()
@@ -194,8 +198,10 @@ func (sim *simulation) run(l *load, kinds []fault, duration time.Duration, seen 
 	if coordinatorsOnly {
 		l.auditAborts()
 	}
-	seen["virtual minutes"], seen["faults tried"] = int(time.Since(sim.began).Minutes()), n.tried
-	seen["failovers"], seen["transactions"] = failovers, len(l.txns)
+	seen["virtual minutes"] = int(time.Since(sim.began).Minutes())
+	seen["faults tried"] = n.tried
+	seen["failovers"] = failovers
+	seen["transactions"] = len(l.txns)
 	for _, t := range l.txns {
 		seen[t.outcome.String()]++ // unspecified if rejected
 	}

@@ -48,7 +48,8 @@ func TestRollingUpgrade(t *testing.T) {
 }
 
 func TestUpgradeToNextVersion(t *testing.T) {
-	older, newer := thisTree(t), buildNextVersion(t)
+	older := thisTree(t)
+	newer := buildNextVersion(t)
 	r := startRollout(t, older)
 	r.upgradeAndDowngrade(older, newer)
 

@@ -14,7 +14,8 @@ import (
 // stallSecondEntry returns a store with one durable entry. It writes the second in the background, and that write
 // ends with the error that result receives.
 func stallSecondEntry(t *testing.T) (store *Store, result chan error) {
-	store, result = openStore(t, filepath.Join(t.TempDir(), "raft.db"), 0), make(chan error)
+	store = openStore(t, filepath.Join(t.TempDir(), "raft.db"), 0)
+	result = make(chan error)
 	must(t, store.StoreLog(&raft.Log{Index: 1}))
 	var stalled atomic.Bool
 	store.watchdog.Hook = func(_, _ string, call func() error) error {

@@ -61,7 +61,8 @@ func TestNotFoundIsNotFatal(t *testing.T) {
 }
 
 func TestWatchdog(t *testing.T) {
-	failed, release := make(chan error, 1), make(chan struct{})
+	failed := make(chan error, 1)
+	release := make(chan struct{})
 	defer close(release)
 	w := &Watchdog{Deadline: 20 * time.Millisecond, Fail: func(err error) { failed <- err }}
 	go w.Do("raft.db", "write log entries", func() error { <-release; return nil }) //nolint:errcheck // it hangs
@@ -162,7 +163,8 @@ func TestFailedWriteDoesNotReturn(t *testing.T) {
 		"write CurrentTerm":  func() error { return store.SetUint64([]byte("CurrentTerm"), 3) },
 		"write LastVoteCand": func() error { return store.Set([]byte("LastVoteCand"), []byte("n1")) },
 	} {
-		ended, returned := make(chan struct{}), false
+		ended := make(chan struct{})
+		returned := false
 		go func() {
 			defer close(ended)
 			_ = write()

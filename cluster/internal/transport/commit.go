@@ -25,7 +25,9 @@ func (t *Transport) planNotice(id raft.ServerID, address raft.ServerAddress, req
 	empty := *req // Raft reuses req
 	if len(req.Entries) > 0 {
 		last := req.Entries[len(req.Entries)-1]
-		empty.PrevLogEntry, empty.PrevLogTerm, empty.Entries = last.Index, last.Term, nil
+		empty.PrevLogEntry = last.Index
+		empty.PrevLogTerm = last.Term
+		empty.Entries = nil
 	}
 	if old := t.notices[id]; old != nil {
 		old.timer.Stop()

@@ -195,7 +195,8 @@ func (l *streamLayer) hello(to string, probe bool) hello {
 // check returns the reason to refuse a peer, or nil. It durably records a member that it accepts. expected is the
 // id of the dialed member, or "" on the listening side.
 func (l *streamLayer) check(h hello, expected string) *refusal {
-	self, id := l.Dir.Identity(), h.memberID()
+	self := l.Dir.Identity()
+	id := h.memberID()
 	expectedNode, _ := datadir.ParseMemberID(expected)
 	switch {
 	case !h.valid():
@@ -245,7 +246,9 @@ func (l *streamLayer) check(h hello, expected string) *refusal {
 func (l *streamLayer) recordPeer(h hello) (refused *refusal) {
 	err := l.Dir.UpdatePeer(h.memberID(), func(p datadir.Peer) datadir.Peer {
 		if refused = l.contradiction(h, p); refused == nil {
-			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
+			p.Incarnation = h.Incarnation
+			p.Start = h.Starts.Count
+			p.StartID = h.Starts.Last()
 			l.hellos.Store(h.memberID(), h)
 			if h.Probe {
 				p.Committed = max(p.Committed, h.Committed)

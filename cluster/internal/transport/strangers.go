@@ -34,7 +34,8 @@ func (l *streamLayer) admits(id string) bool {
 // believes reports whether the sender of h is another current member, with the data that this node has recorded
 // for it. Only such a peer may stop this node.
 func (l *streamLayer) believes(h hello) bool {
-	self, id := l.Dir.Identity(), h.memberID()
+	self := l.Dir.Identity()
+	id := h.memberID()
 	sameLog := h.Timeline == self.Timeline && h.ClusterID == self.ClusterID && !self.Waits()
 	return sameLog && id != l.self && h.valid() && l.isMember(id) && !l.IsRemoved(id) && l.contradiction(h, l.Dir.Peer(id)) == nil
 }

@@ -59,7 +59,9 @@ func TestOnlyAMemberIsBelieved(t *testing.T) {
 		"older copy":      func(h *hello) { h.Starts.IDs = []string{"r"} },
 	} {
 		t.Run(name, func(t *testing.T) {
-			e, h, stop := newMember(t), helloOf("n2", 0), &refusal{OtherIncarnation, "stop"}
+			e := newMember(t)
+			h := helloOf("n2", 0)
+			stop := &refusal{OtherIncarnation, "stop"}
 			e.record(t, h)
 			change(&h)
 
@@ -105,7 +107,8 @@ func TestAdmissionOfUnknownNodes(t *testing.T) {
 		{node: "revoked", refused: true},
 		{node: "revoked", vouched: true},
 	} {
-		e, h := newMember(t), helloOf(tc.node, 7)
+		e := newMember(t)
+		h := helloOf(tc.node, 7)
 		h.Members = []string{h.memberID()}
 		e.leader.Store(tc.leader)
 		if tc.vouched {

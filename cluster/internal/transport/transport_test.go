@@ -169,7 +169,8 @@ func TestLastArrival(t *testing.T) {
 	if !n2.LastArrival().IsZero() {
 		t.Error("a vote request counts")
 	}
-	sent, during := time.Now(), make(chan time.Time, 1)
+	sent := time.Now()
+	during := make(chan time.Time, 1)
 	n2.respond(func(any) any { during <- n2.LastArrival(); return &raft.AppendEntriesResponse{Term: 5} })
 	check(t, n1.AppendEntries("n2", n2.LocalAddr(), &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: 5, PrevLogEntry: 9}, &raft.AppendEntriesResponse{}))
 	if receive(t, during).Before(sent) || n2.LastArrival().Before(sent) {
@@ -260,9 +261,11 @@ func TestRefusals(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			dialer, listener := newEndpoint(t, tc.dialer), newEndpoint(t, tc.listener)
-			refuser, peer := listener, dialer
+			refuser := listener
+			peer := dialer
 			if tc.byDialer {
-				refuser, peer = dialer, listener
+				refuser = dialer
+				peer = listener
 			}
 			if tc.setup != nil {
 				tc.setup(t, refuser, peer)
@@ -316,7 +319,8 @@ func TestSilentConnections(t *testing.T) {
 
 // Requests to the local Raft return its error, and do not outlast Close.
 func TestLocalRequests(t *testing.T) {
-	n1, refused := newEndpoint(t, "n1"), errors.New("refused")
+	n1 := newEndpoint(t, "n1")
+	refused := errors.New("refused")
 	go func() {
 		rpc := <-n1.Consumer()
 		rpc.Respond(nil, refused)

@@ -70,7 +70,8 @@ func logPolicy(ctx context.Context, state *replicated.State, nowMS int64, change
 		return err
 	}
 	maps.DeleteFunc(p.Tokens, func(_ string, t *fsm.Token) bool { return t.ExpiresMS < nowMS })
-	size, limit := p.Size(), fsm.MaxPolicyBytes
+	size := p.Size()
+	limit := fsm.MaxPolicyBytes
 	if len(p.Revoked) == len(old.Revoked) {
 		limit = max(limit-revocationReserve, old.Size())
 	}
@@ -115,7 +116,8 @@ func completeGrant(g *pb.Grant) error {
 	if (hasScope(g) || auth.Role(g.GetRole()) == auth.Client) && g.GetIdPrefix() == "" && !g.GetAllIds() {
 		g.IdPrefix = id.Name + "-"
 	}
-	role, prefix := auth.Role(g.GetRole()), g.GetIdPrefix()
+	role := auth.Role(g.GetRole())
+	prefix := g.GetIdPrefix()
 	switch {
 	case err != nil:
 		return err

@@ -62,7 +62,8 @@ func TestPagesFitAResponse(t *testing.T) {
 
 // If the former leader is re-elected, the transfer fails instead of waiting until the caller's deadline.
 func TestAwaitSuccessor(t *testing.T) {
-	old, again := &cluster.Leadership{Term: 4}, &cluster.Leadership{Term: 6}
+	old := &cluster.Leadership{Term: 4}
+	again := &cluster.Leadership{Term: 6}
 	for name, test := range map[string]struct {
 		seen   []cluster.Status
 		leader string
@@ -94,9 +95,13 @@ func openFollower(t *testing.T) *cluster.Replica {
 		t.Fatal(err)
 	}
 	cfg := cluster.DefaultConfig()
-	cfg.NodeID, cfg.DataDir, cfg.Listener, cfg.Logger = "n1", t.TempDir(), l, hclog.NewNullLogger()
+	cfg.NodeID = "n1"
+	cfg.DataDir = t.TempDir()
+	cfg.Listener = l
+	cfg.Logger = hclog.NewNullLogger()
 	cfg.Peers = []cluster.Peer{{ID: "n1", Address: "127.0.0.1:1"}}
-	cfg.RPCAddress, cfg.HTTPAddress = "127.0.0.1:2", "127.0.0.1:3"
+	cfg.RPCAddress = "127.0.0.1:2"
+	cfg.HTTPAddress = "127.0.0.1:3"
 	r, err := cluster.Open(cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -60,7 +60,8 @@ func (s *Server) existsError() error {
 func bootstrapError(err error) error {
 	if first, ok := errors.AsType[*cluster.NotFirstError](err); ok {
 		e := rpc.Errorf(rpc.ReasonNotLeader, "%w", err)
-		e.LeaderID, e.LeaderAddress = first.ID, first.RPCAddress
+		e.LeaderID = first.ID
+		e.LeaderAddress = first.RPCAddress
 		return e
 	}
 	if errors.Is(err, cluster.ErrBootstrapRefused) {

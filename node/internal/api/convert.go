@@ -59,7 +59,8 @@ func (s *Server) leaderResponse(a transactions.View, err error) (*pb.Transaction
 	if a.Results != nil {
 		r.Results = pb.Results_RESULTS_COMPLETE
 		for i, b := range r.GetBranches() {
-			b.Result, b.ResultUnavailable = a.Results[i], false
+			b.Result = a.Results[i]
+			b.ResultUnavailable = false
 		}
 	}
 	return r, nil
@@ -78,9 +79,11 @@ func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 		FinishedAt: timeOf(t, t.FinishIndex > 0, t.FinishedAfterMS), // 0 between the last acknowledgement and the logged Finish
 	}
 	if t.OutcomeOnly {
-		r.OutcomeOnly, r.Results = true, pb.Results_RESULTS_UNAVAILABLE
+		r.OutcomeOnly = true
+		r.Results = pb.Results_RESULTS_UNAVAILABLE
 	} else if !t.Refused {
-		r.Attempt, r.Priority = rpc.AttemptProto(t.Attempt), rpc.AttemptProto(t.Priority())
+		r.Attempt = rpc.AttemptProto(t.Attempt)
+		r.Priority = rpc.AttemptProto(t.Priority())
 	}
 	if r.GetOutcome() == pb.Outcome_ABORT {
 		r.Reason = reasonProto(t.Reason)

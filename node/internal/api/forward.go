@@ -53,7 +53,8 @@ func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, me
 			return r, err
 		}
 
-		e, wait := rpc.FromError(err), delays.NextBackOff()
+		e := rpc.FromError(err)
+		wait := delays.NextBackOff()
 		maybeApplied = maybeApplied || !e.Definite()
 		switch {
 		case e.Reason == rpc.ReasonUnreachable && !maybeApplied && time.Now().After(electionEnds):

@@ -26,7 +26,8 @@ func (s *Server) IsMember(node string) bool { return slices.Contains(s.Replica.M
 
 // AddMember adds a node as a learner.
 func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.AddMemberResponse, error) {
-	node, old := cluster.Peer{ID: req.GetNode(), Address: req.GetRaftAddress()}, req.GetReplaces()
+	node := cluster.Peer{ID: req.GetNode(), Address: req.GetRaftAddress()}
+	old := req.GetReplaces()
 	if err := cmp.Or(
 		checkBytes("raft_address", len(node.Address), fsm.MaxEndpointBytes), fsm.CheckNodeID("node", node.ID),
 		rpc.CheckAddress("raft_address", node.Address), fsm.CheckID("request_id", req.GetRequestId()),

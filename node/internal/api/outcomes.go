@@ -29,16 +29,21 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 
 	// Read the open attempts before the state. If an attempt is no longer open, any record of it is then certain
 	// to be in the state.
-	out, views := &pb.OutcomesResponse{}, make([]twophase.LeaderView, len(req.GetBranches()))
+	out := &pb.OutcomesResponse{}
+	views := make([]twophase.LeaderView, len(req.GetBranches()))
 	if l := s.Coordinator.Leadership(); l != nil {
 		if seen, floor, ok := l.History.Inquire(ctx, req.GetParticipant(), req.GetBranches()); ok {
-			out.Leader, out.Term, out.Floor, views = true, l.State.Term, rpc.AttemptProto(floor), seen
+			out.Leader = true
+			out.Term = l.State.Term
+			out.Floor = rpc.AttemptProto(floor)
+			views = seen
 		}
 	}
 
 	var clusterID string
 	s.Replica.View(func(m *fsm.Machine) {
-		clusterID, out.Watermark = m.ClusterID(), m.Watermark(req.GetParticipant())
+		clusterID = m.ClusterID()
+		out.Watermark = m.Watermark(req.GetParticipant())
 	})
 	if req.GetClusterId() != "" && req.GetClusterId() != clusterID {
 		return nil, rpc.Errorf(rpc.ReasonWrongCluster, "the branches are of cluster %s, this is %s", req.GetClusterId(), clusterID)

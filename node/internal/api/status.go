@@ -44,13 +44,15 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	slices.Sort(out.Alerts)
 	addresses := map[string]fsm.NodeAddress{}
 	s.Replica.View(func(m *fsm.Machine) {
-		out.ClusterId, out.Generation = m.ClusterID(), m.Generation()
+		out.ClusterId = m.ClusterID()
+		out.Generation = m.Generation()
 		for _, a := range m.Nodes() {
 			addresses[a.ID] = a
 		}
 		out.Preparing = uint64(m.PreparingCount())
 		out.Deciding = uint64(m.UnfinishedCount() - m.PreparingCount())
-		out.Finished, out.NeedsOperator = uint64(m.FinishedCount()), uint64(len(m.NeedsOperator()))
+		out.Finished = uint64(m.FinishedCount())
+		out.NeedsOperator = uint64(len(m.NeedsOperator()))
 	})
 	out.LeaderRpcAddress = addresses[st.LeaderID].RPCAddress
 	for _, p := range st.Members {
@@ -74,8 +76,11 @@ func (s *Server) Statistics(ctx context.Context, req *pb.StatisticsRequest) (out
 		return s.relayStatistics(ctx, node)
 	}
 
-	out, caller := s.Coordinator.Statistics(), access.CallerOf(ctx)
-	out.Caller, out.Operator, out.UptimeSeconds = caller.String(), caller.MayOperate(), time.Since(s.started).Seconds()
+	out = s.Coordinator.Statistics()
+	caller := access.CallerOf(ctx)
+	out.Caller = caller.String()
+	out.Operator = caller.MayOperate()
+	out.UptimeSeconds = time.Since(s.started).Seconds()
 	if disk, err := s.Replica.DiskSpace(); err == nil {
 		out.DiskFreeRatio = new(disk.FreePercent() / 100)
 	}
@@ -124,7 +129,8 @@ func visibleAlerts(ctx context.Context, alerts []*pb.Alert) (visible []*pb.Alert
 		}
 		if caller.IDPrefix() != "" {
 			a = proto.CloneOf(a)
-			a.Summary, a.Action = "", ""
+			a.Summary = ""
+			a.Action = ""
 			a.Transactions = slices.DeleteFunc(a.Transactions, func(id string) bool { return !caller.SeesID(id) })
 		}
 		visible = append(visible, a)

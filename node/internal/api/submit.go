@@ -92,7 +92,8 @@ func (s *Server) checkSubmit(req *pb.SubmitRequest) error {
 		return rpc.FieldErrorf("receipts", fmt.Sprintf("at most %d, together with own_receipts and branches", lim.Branches), "%d", k+receipts)
 	}
 
-	seen, total := make(map[string]int, len(req.GetBranches())), 0
+	seen := make(map[string]int, len(req.GetBranches()))
+	total := 0
 	for i, b := range req.GetBranches() {
 		field := fmt.Sprintf("branches[%d].participant", i)
 		if err := fsm.CheckParticipant(field, b.GetParticipant()); err != nil {

@@ -127,7 +127,8 @@ func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListRespons
 	if err := cmp.Or(checkList(req), s.checkHasState()); err != nil {
 		return nil, err
 	}
-	query, out := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall()), &pb.ListResponse{}
+	query := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall())
+	out := &pb.ListResponse{}
 	err := s.scan(ctx, func() error { return s.list(query, out) })
 	unfinished := func(t *pb.TransactionResponse) bool {
 		return t.GetState() == pb.State_STATE_PREPARING || len(t.GetPending()) > 0
@@ -164,7 +165,9 @@ func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
 		out.Transactions = append(out.Transactions, r)
 	}
 	if n := fitCount(out.GetTransactions(), maxListBytes); more || n < len(list) {
-		out.Transactions, out.More, out.Next = out.GetTransactions()[:n], true, query.Order.Cursor(list[n-1])
+		out.Transactions = out.GetTransactions()[:n]
+		out.More = true
+		out.Next = query.Order.Cursor(list[n-1])
 	}
 	return nil
 }
@@ -241,7 +244,8 @@ func (s *Server) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.Transacti
 
 // Retry ends the backoff of one transaction, or of all branches at one participant.
 func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResponse, error) {
-	id, participant := req.GetId(), req.GetParticipant()
+	id := req.GetId()
+	participant := req.GetParticipant()
 	if (id == "") == (participant == "") {
 		return nil, rpc.FieldErrorf("id", "either a transaction or a participant", "both or neither")
 	}

@@ -76,7 +76,8 @@ func awaitSuccessor(ctx context.Context, status func() cluster.Status, to string
 // decisions, so it must not target an unresponsive node.
 func (s *Server) successor(ctx context.Context, name string) (string, error) {
 	own := s.Replica.Status()
-	best, furthest := "", uint64(0)
+	best := ""
+	furthest := uint64(0)
 	err := rpc.FieldErrorf("node", "another voting node of this cluster", "%q", name)
 	for _, p := range own.Members {
 		if p.ID == own.NodeID || !p.Voter || name != "" && p.ID != name {
@@ -90,7 +91,8 @@ func (s *Server) successor(ctx context.Context, name string) (string, error) {
 		case st.GetLastIndex()+transferLag < own.LastIndex:
 			err = rpc.Errorf(rpc.ReasonNotReady, "node %s is %d entries behind: wait until it has caught up", p.ID, own.LastIndex-st.GetLastIndex())
 		case best == "" || st.GetLastIndex() > furthest:
-			best, furthest = p.ID, st.GetLastIndex()
+			best = p.ID
+			furthest = st.GetLastIndex()
 		}
 	}
 	if best == "" {

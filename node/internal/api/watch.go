@@ -71,7 +71,8 @@ func (w *watcher) start(ctx context.Context) error {
 	}
 	var existing []*fsm.Txn
 	w.s.Replica.View(func(m *fsm.Machine) {
-		w.at, w.generation = fsm.Position{Index: m.Index()}, m.Generation()
+		w.at = fsm.Position{Index: m.Index()}
+		w.generation = m.Generation()
 		switch t := m.TxnOrOutcome(w.req.GetId()); {
 		case !w.req.GetExisting():
 		case w.req.GetId() == "":
@@ -180,7 +181,8 @@ func (w *watcher) report(kind pb.WatchEvent_Kind, t *fsm.Txn, state fsm.State) e
 	r := w.s.response(asOf(t, state), fsm.Since(w.generation, w.at.Index))
 	r.Results = pb.Results_RESULTS_UNSPECIFIED
 	for _, b := range r.GetBranches() {
-		b.Result, b.ResultUnavailable = nil, false
+		b.Result = nil
+		b.ResultUnavailable = false
 	}
 	return w.send(&pb.WatchEvent{Kind: kind, Transaction: r})
 }
@@ -191,19 +193,26 @@ func asOf(t *fsm.Txn, state fsm.State) *fsm.Txn {
 		return t
 	}
 	past := *t
-	past.State, past.FinishIndex, past.FinishedAfterMS, past.Acknowledged = state, 0, 0, false
+	past.State = state
+	past.FinishIndex = 0
+	past.FinishedAfterMS = 0
+	past.Acknowledged = false
 	past.Branches = slices.Clone(t.Branches)
 	for i := range past.Branches {
 		b := &past.Branches[i]
 		if state == fsm.Preparing && !b.Application {
-			b.Vote, b.Content, b.Reason = fsm.VoteNone, nil, nil
+			b.Vote = fsm.VoteNone
+			b.Content = nil
+			b.Reason = nil
 		}
 		if state == fsm.Preparing || b.Vote != fsm.VoteReadOnly { // READ_ONLY was settled by the decision
 			b.Settled = fsm.Unsettled
 		}
 	}
 	if state == fsm.Preparing {
-		past.DecideIndex, past.DecidedAfterMS, past.Reason = 0, 0, nil
+		past.DecideIndex = 0
+		past.DecidedAfterMS = 0
+		past.Reason = nil
 	}
 	return &past
 }

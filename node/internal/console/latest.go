@@ -47,7 +47,8 @@ func mergeLatest(logged []*pb.TransactionResponse, reports []explain.Interactive
 			r := row{ID: report.ID, State: "STATE_" + report.State, Participants: report.Participants}
 			rows = append(rows, latestRow{row: r, Report: &report, Time: report.Ended})
 		case rows[i].Report == nil: // a chosen id can have several reports, and the first is the newest
-			rows[i].Report, rows[i].Time = &report, report.Ended
+			rows[i].Report = &report
+			rows[i].Time = report.Ended
 		}
 	}
 

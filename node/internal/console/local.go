@@ -88,7 +88,8 @@ func (l *local) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // newCode prints a new link. The code is in the fragment, which a browser does not send or log.
 func (l *local) newCode() {
-	l.code, l.codeExpires = rand.Text(), time.Now().Add(codeLifetime)
+	l.code = rand.Text()
+	l.codeExpires = time.Now().Add(codeLifetime)
 	l.cfg.PrintLink(fmt.Sprintf("http://127.0.0.1:%d%s#code=%s", l.cfg.Port, gateway.ConsolePath, l.code))
 }
 
@@ -109,7 +110,8 @@ func (l *local) signIn(_ *http.Request, code, key string) (string, error) {
 	}
 
 	session := rand.Text()
-	l.codeExpires, l.sessions[sessionHash(session, key)] = time.Time{}, time.Now().Add(sessionLifetime)
+	l.codeExpires = time.Time{}
+	l.sessions[sessionHash(session, key)] = time.Now().Add(sessionLifetime)
 	return session, nil
 }
 

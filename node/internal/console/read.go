@@ -48,7 +48,8 @@ func readNodes(ctx context.Context, c *client.Client, _ *http.Request) (any, err
 		return n.GetRpcAddress() != "" && !slices.Contains(c.Nodes(), n.GetRpcAddress())
 	}
 	for addresses := c.Nodes(); len(addresses) > 0; addresses = slices.DeleteFunc(c.Nodes(), wasAsked) {
-		responses, errs := make([]*pb.StatisticsResponse, len(addresses)), make([]error, len(addresses))
+		responses := make([]*pb.StatisticsResponse, len(addresses))
+		errs := make([]error, len(addresses))
 		explain.Concurrently(addresses, func(i int, address string) {
 			if responses[i], errs[i] = c.Statistics(ctx, address); slices.ContainsFunc(responses[i].GetStatus().GetNodes(), isNew) {
 				_, _ = c.Status(ctx, address) // the client learns the members, or else at the next request
@@ -59,7 +60,8 @@ func readNodes(ctx context.Context, c *client.Client, _ *http.Request) (any, err
 				nodes[resp.GetStatus().GetNode()] = message{resp}
 			}
 		}
-		asked, err = append(asked, addresses...), errs[0]
+		asked = append(asked, addresses...)
+		err = errs[0]
 	}
 	if len(nodes) == 0 {
 		return nil, err
@@ -146,7 +148,8 @@ func readTransaction(ctx context.Context, c *client.Client, r *http.Request) (an
 // readParticipants returns the registry, or the entry with the given name. Unless the query has brief, each entry
 // includes what the participant says about itself.
 func readParticipants(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
-	name, brief := r.FormValue("name"), r.FormValue("brief") == "true"
+	name := r.FormValue("name")
+	brief := r.FormValue("brief") == "true"
 	registry, err := c.ListParticipants(ctx)
 	registry = slices.DeleteFunc(registry, func(p *pb.ParticipantInfo) bool { return name != "" && p.GetName() != name })
 	list := make([]object, len(registry))
@@ -171,7 +174,8 @@ func readCensus(ctx context.Context, c *client.Client, r *http.Request) (any, er
 	if err != nil {
 		return nil, err
 	}
-	census, blocked := list[0], 0
+	census := list[0]
+	blocked := 0
 	for _, p := range census.Found.GetPrepared() {
 		blocked += len(p.GetBlocks())
 	}

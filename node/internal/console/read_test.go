@@ -38,7 +38,8 @@ func TestNodesIncludeNewMembers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		server, node := grpc.NewServer(), fakeNode{id: id, members: &members}
+		server := grpc.NewServer()
+		node := fakeNode{id: id, members: &members}
 		pb.RegisterClusterServer(server, node)
 		pb.RegisterInspectionServer(server, node)
 		go server.Serve(listener)

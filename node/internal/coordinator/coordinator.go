@@ -101,7 +101,8 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 	l.clients.AwaitProbes(ctx, compareTimeout, state.Registered())
 
 	if ctx.Err() == nil {
-		l.previousHeard, l.serving = won.PreviousHeard, time.Now()
+		l.previousHeard = won.PreviousHeard
+		l.serving = time.Now()
 		l.clients.SetServing(true)
 		c.current.Store(l)
 		c.metrics.Leaderships.Inc()

@@ -50,7 +50,8 @@ type Leadership struct {
 
 // newLeadership creates the parts, each from those before it. It starts no goroutine. end cancels state.Ctx.
 func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelFunc) *Leadership {
-	l, config := &Leadership{State: state, alerts: alert.Set{Log: c.Log}}, c.Config
+	l := &Leadership{State: state, alerts: alert.Set{Log: c.Log}}
+	config := c.Config
 
 	l.retention = retention.New(retention.Deps{Config: config.Retention, State: state, Metrics: c.metrics, Log: c.Log})
 	l.clients = participants.New(participants.Deps{

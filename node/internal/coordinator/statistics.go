@@ -24,7 +24,9 @@ func (c *Coordinator) Gauges(gauge GaugeFunc) {
 		return
 	}
 	for _, r := range l.State.Registered() {
-		p, label, reachable := l.clients.Get(r.Name), []string{"participant", r.Name}, 1.0
+		p := l.clients.Get(r.Name)
+		label := []string{"participant", r.Name}
+		reachable := 1.0
 		if p.Down() != nil {
 			reachable = 0
 		}

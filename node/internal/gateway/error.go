@@ -98,7 +98,8 @@ func newWireError(err error) wireError {
 
 // writeError writes an error response.
 func writeError(w http.ResponseWriter, err error) {
-	e, status := rpc.FromError(err), StatusOf(err)
+	e := rpc.FromError(err)
+	status := StatusOf(err)
 	h := w.Header()
 	h.Set("Content-Type", contentJSON)
 	h.Set("X-Content-Type-Options", "nosniff")

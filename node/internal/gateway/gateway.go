@@ -216,7 +216,8 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 		defer cancel()
 		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(c.timeout + writeGrace))
 	}
-	respond, caller := g.invoke, access.CallerOf(ctx).String()
+	respond := g.invoke
+	caller := access.CallerOf(ctx).String()
 	if route.descriptor.IsStreamingServer() {
 		respond = g.watch
 	}

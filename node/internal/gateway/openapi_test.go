@@ -100,7 +100,8 @@ type generator struct {
 }
 
 func (g *generator) document() object {
-	paths, parameters := map[string]object{}, object{}
+	paths := map[string]object{}
+	parameters := object{}
 	for _, r := range routes {
 		if paths[r.path] == nil {
 			paths[r.path] = object{}
@@ -124,7 +125,8 @@ func (g *generator) document() object {
 }
 
 func (g *generator) operation(r *route) object {
-	id, request := string(r.descriptor.Name()), r.descriptor.Input()
+	id := string(r.descriptor.Name())
+	request := r.descriptor.Input()
 	if slices.Contains(r.fromPath, "participant") {
 		id += "Participant" // Retry has two routes
 	}
@@ -149,11 +151,14 @@ func (g *generator) parameters(r *route) (list []object) {
 		p := g.describe(f, object{"in": "query", "name": name})
 		switch {
 		case slices.Contains(r.fromPath, name):
-			p["in"], p["required"], p["schema"] = "path", true, g.value(f, inURL)
+			p["in"] = "path"
+			p["required"] = true
+			p["schema"] = g.value(f, inURL)
 		case r.method == http.MethodPost:
 			continue
 		case name == "states":
-			p["name"], p["schema"] = "state", object{"type": "array", "items": object{"type": "string", "enum": slices.Sorted(maps.Keys(jsonform.States))}}
+			p["name"] = "state"
+			p["schema"] = object{"type": "array", "items": object{"type": "string", "enum": slices.Sorted(maps.Keys(jsonform.States))}}
 		case name == "order":
 			p["schema"] = object{"type": "string", "enum": slices.Sorted(maps.Keys(jsonform.Orders))}
 		default:
@@ -175,7 +180,8 @@ func (g *generator) parameters(r *route) (list []object) {
 
 // message adds the schema of m without the fields in except, and returns a reference to it.
 func (g *generator) message(m protoreflect.MessageDescriptor, at place, except ...string) object {
-	properties, required := object{}, requiredInRequests[m.Name()]
+	properties := object{}
+	required := requiredInRequests[m.Name()]
 	for _, f := range fields(m) {
 		name := string(f.Name())
 		if slices.Contains(except, name) {

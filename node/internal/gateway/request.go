@@ -174,12 +174,16 @@ func (g *Gateway) identify(c *call, h http.Header, idPrefix string) error {
 		}
 		m.Id = cmp.Or(id, m.Id)
 		if m.Id == nil && m.GetRun() == "" { // a run is valid only with its own id
-			c.generatedID, m.Id = true, new(idPrefix+uuid.Must(uuid.NewV7()).String())
+			c.generatedID = true
+			m.Id = new(idPrefix + uuid.Must(uuid.NewV7()).String())
 			m.Since = cmp.Or(m.Since, new(g.cfg.Index()))
 		}
-		c.id, c.since, c.mutates = m.GetId(), m.Since, true
+		c.id = m.GetId()
+		c.since = m.Since
+		c.mutates = true
 	case *pb.AbortRequest:
-		c.since, c.mutates = m.Since, true
+		c.since = m.Since
+		c.mutates = true
 	case *pb.ResolveRequest, *pb.ReleaseRequest:
 		c.mutates = true
 	}
@@ -197,7 +201,8 @@ func idOfKey(h http.Header, idPrefix string) (*string, error) {
 	if len(values) == 0 {
 		return nil, nil
 	}
-	key, closed := values[0], true
+	key := values[0]
+	closed := true
 	if quoted, ok := strings.CutPrefix(key, `"`); ok {
 		key, closed = strings.CutSuffix(quoted, `"`)
 		key = strings.NewReplacer(`\"`, `"`, `\\`, `\`).Replace(key)

@@ -36,7 +36,8 @@ func (g *Gateway) watch(w http.ResponseWriter, r *http.Request, c *call) error {
 		if _, err := fsm.ParsePosition(last); err != nil {
 			return rpc.FieldErrorf(lastEventHeader, "the id of one event", "%s", printable(last))
 		}
-		req.Resume, req.Existing = last, false
+		req.Resume = last
+		req.Existing = false
 	}
 	s := &eventWriter{w: w}
 	err := g.stream(r.Context(), s, req)
@@ -79,7 +80,8 @@ func (g *Gateway) stream(ctx context.Context, s *eventWriter, req *pb.WatchReque
 			}
 		}
 	}()
-	accept, heartbeat := time.After(acceptWait), time.Tick(heartbeatEvery)
+	accept := time.After(acceptWait)
+	heartbeat := time.Tick(heartbeatEvery)
 	for err == nil {
 		select {
 		case event := <-events:

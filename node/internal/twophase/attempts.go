@@ -130,7 +130,8 @@ func (a *Attempts) FinishedBelow() fsm.Attempt { return a.lowest(&a.unfinished) 
 func (a *Attempts) lowest(list *attemptList) fsm.Attempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	lowest, proven := a.last, a.begun
+	lowest := a.last
+	proven := a.begun
 	lowest.Sequence++
 	proven.Sequence++
 	if list.size > 0 {

@@ -48,7 +48,8 @@ func TestAttempts(t *testing.T) {
 		}
 		begun := at(0)
 		lowest := func(list []fsm.Attempt) fsm.Attempt {
-			next, proven := a.last, begun
+			next := a.last
+			proven := begun
 			next.Sequence++
 			proven.Sequence++
 			if len(list) > 0 {
@@ -59,12 +60,14 @@ func TestAttempts(t *testing.T) {
 			}
 			return next
 		}
-		floor, below := a.Floor(), a.FinishedBelow()
+		floor := a.Floor()
+		below := a.FinishedBelow()
 		for range rapid.IntRange(0, 60).Draw(t, "steps") {
 			switch decided := slices.DeleteFunc(slices.Clone(unfinished), func(x fsm.Attempt) bool { return slices.Contains(open, x) }); {
 			case rapid.IntRange(0, 3).Draw(t, "step") < 2:
 				allocated := a.Allocate()
-				open, unfinished = append(open, allocated), append(unfinished, allocated)
+				open = append(open, allocated)
+				unfinished = append(unfinished, allocated)
 			case len(decided) > 0 && rapid.Bool().Draw(t, "finishes"):
 				done := rapid.SampledFrom(decided).Draw(t, "which")
 				a.Finished(done)
@@ -100,7 +103,8 @@ func TestAttempts(t *testing.T) {
 			if got, want := a.FinishedBelow(), lowest(unfinished); got != want || got.Less(below) || a.Floor().Less(got) {
 				t.Fatalf("finished below %s, want %s; it was %s, the floor is %s", got, want, below, a.Floor())
 			}
-			floor, below = a.Floor(), a.FinishedBelow()
+			floor = a.Floor()
+			below = a.FinishedBelow()
 		}
 	})
 }

@@ -58,7 +58,8 @@ func Provisional(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, diges
 	for i, b := range Branches(req) {
 		t.Branches[i] = fsm.Branch{Participant: b.GetParticipant(), Digest: digests[i], Content: b.GetPayload()}
 		if i >= len(req.GetBranches()) {
-			t.Branches[i].Application, t.Branches[i].Vote = true, fsm.VotePrepared
+			t.Branches[i].Application = true
+			t.Branches[i].Vote = fsm.VotePrepared
 		}
 	}
 	t.SetDigest(content)
@@ -75,7 +76,8 @@ func timeoutMS(req *pb.SubmitRequest) uint32 {
 // DecideCommand returns the command for a Decide effect. It omits results that would take the total above
 // fsm.MaxLoggedResultBytes.
 func DecideCommand(d *Driver) *fsmpb.Command {
-	rec, decision := d.rec, d.decision
+	rec := d.rec
+	decision := d.decision
 	c := &fsmpb.Decide{
 		Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Commit: decision.Commit, Reason: reasonLog(decision.Reason),
 		Votes: make([]*fsmpb.BranchVote, len(rec.Branches)),

@@ -30,7 +30,8 @@ type conflicts struct {
 // RetryConflicts makes conflicts restart the transaction until the given time, and resets PauseAfterRestart. By
 // default conflicts are retried until the first prepare budget ends.
 func (d *Driver) RetryConflicts(until time.Duration) {
-	d.conflicts.until, d.conflicts.pause = until, 0
+	d.conflicts.until = until
+	d.conflicts.pause = 0
 }
 
 // PauseAfterRestart replaces the backoff after the pending restart. OnUnblocked ends the pause early.

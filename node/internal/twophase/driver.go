@@ -166,7 +166,8 @@ func (d *Driver) OnFailed(now time.Duration, i int, op Op, err error) []Effect {
 		return nil
 	}
 	b := &d.branches[i]
-	b.inFlight, b.Err = false, err
+	b.inFlight = false
+	b.Err = err
 	b.Failed++
 	if b.RetryAt = now + d.backoff(b.Failed); errors.Is(err, ErrDown) {
 		b.RetryAt = now + d.cfg.Jitter(d.cfg.downDelay())
@@ -201,7 +202,9 @@ func (d *Driver) OnApplied(now time.Duration, rec *fsm.Txn) []Effect {
 		d.decision = nil
 	}
 	old := d.rec
-	d.rec, d.proposed, d.retryAt = rec, false, 0
+	d.rec = rec
+	d.proposed = false
+	d.retryAt = 0
 	if rec.Attempt != old.Attempt {
 		effects = append(effects, d.onRestarted(now, old)...)
 	}
@@ -211,7 +214,8 @@ func (d *Driver) OnApplied(now time.Duration, rec *fsm.Txn) []Effect {
 // OnNotApplied schedules a retry of a proposal that failed or whose result is unknown. The retry is safe, because
 // a duplicate command only returns the current record (P4, P10).
 func (d *Driver) OnNotApplied(now time.Duration) []Effect {
-	d.proposed, d.retryAt = false, now+d.backoff(1)
+	d.proposed = false
+	d.retryAt = now + d.backoff(1)
 	return d.step(now)
 }
 

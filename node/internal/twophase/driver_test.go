@@ -179,8 +179,10 @@ func TestParticipantThatIsDownIsNotCalledUntilItAnswers(t *testing.T) {
 
 func TestLargeBacklogIsRetriedLessOften(t *testing.T) {
 	for backlog, want := range map[int64]time.Duration{4999: 2 * time.Second, 100_000: 42 * time.Second} {
-		cfg, rec := config(), preparing("a")
-		cfg.Backlog, rec.State = func() int64 { return backlog }, fsm.Aborting
+		cfg := config()
+		rec := preparing("a")
+		cfg.Backlog = func() int64 { return backlog }
+		rec.State = fsm.Aborting
 		d, _ := New(cfg, rec, 1)
 		if d.OnFailed(2, 0, Rollback, ErrDown); d.Next() != 2+want {
 			t.Errorf("backlog of %d: next call after %v, want %v", backlog, d.Next()-2, want)

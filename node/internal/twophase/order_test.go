@@ -11,7 +11,8 @@ import (
 // reaching returns a Config whose participants have the Reach in the map.
 func reaching(reach map[string]Reach, inOrder bool) *Config {
 	cfg := config()
-	cfg.Reach, cfg.InOrder = func(p string) Reach { return reach[p] }, func(*fsm.Txn) bool { return inOrder }
+	cfg.Reach = func(p string) Reach { return reach[p] }
+	cfg.InOrder = func(*fsm.Txn) bool { return inOrder }
 	return cfg
 }
 

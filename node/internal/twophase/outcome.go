@@ -32,7 +32,8 @@ func (a *Attempts) View(q fsm.Attempt) LeaderView {
 // the attempt, obtained before reading m.
 func Outcome(m *fsm.Machine, req *pb.OutcomesRequest, b *pb.BranchRef, leads bool, v LeaderView) *pb.BranchOutcome {
 	o := &pb.BranchOutcome{Branch: b}
-	participant, attempt := req.GetParticipant(), rpc.AttemptFrom(b.GetAttempt())
+	participant := req.GetParticipant()
+	attempt := rpc.AttemptFrom(b.GetAttempt())
 	digest, ok := fsm.DigestFrom(b.GetDigest())
 	if !ok || b.GetParticipant() != participant {
 		o.Answer = pb.BranchOutcome_MISMATCH
@@ -61,7 +62,8 @@ func Outcome(m *fsm.Machine, req *pb.OutcomesRequest, b *pb.BranchRef, leads boo
 		}
 	case fsm.NeverBegun:
 		if leads { // with FORGOTTEN the outcome is unknown, so it does not count as finished
-			o.Answer, o.Finished = v, v == pb.BranchOutcome_ABORT
+			o.Answer = v
+			o.Finished = v == pb.BranchOutcome_ABORT
 		}
 	}
 	return o
@@ -73,7 +75,8 @@ func Acknowledged(rec *fsm.Txn, settled func(i int) fsm.Settled) *fsm.Txn {
 	if !rec.State.Decided() || rec.State.Finished() {
 		return rec
 	}
-	pending, received := false, false
+	pending := false
+	received := false
 	for i := range rec.Branches {
 		pending = pending || rec.Owes(i) && settled(i) == fsm.Unsettled
 		received = received || rec.Owes(i) && settled(i) != fsm.Unsettled

@@ -50,10 +50,12 @@ func TestProvisionalMatchesBegin(t *testing.T) {
 			t.Fatal(got.Rejection)
 		}
 		made := *got.Txn
-		made.BeginIndex, made.BegunMS = 0, 0
+		made.BeginIndex = 0
+		made.BegunMS = 0
 		for i := range made.Branches { // nil and empty are the same
 			if len(made.Payload(i)) == 0 && len(pending.Payload(i)) == 0 {
-				made.Branches[i].Content, pending.Branches[i].Content = nil, nil
+				made.Branches[i].Content = nil
+				pending.Branches[i].Content = nil
 			}
 		}
 		if !reflect.DeepEqual(pending, &made) {

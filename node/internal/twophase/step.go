@@ -90,7 +90,8 @@ func (d *Driver) propose(now time.Duration, op Op) []Effect {
 	if d.proposed || now < d.retryAt {
 		return nil
 	}
-	d.proposed, d.retryAt = true, 0
+	d.proposed = true
+	d.retryAt = 0
 	return []Effect{{Op: op}}
 }
 
@@ -103,7 +104,8 @@ func (d *Driver) dueCalls(now time.Duration) []Effect {
 		if op == 0 || b.inFlight || now < b.RetryAt {
 			continue
 		}
-		b.inFlight, b.RetryAt = true, 0
+		b.inFlight = true
+		b.RetryAt = 0
 		b.Calls++
 		effects = append(effects, Effect{Op: op, Branch: i, Budget: d.deadline - now})
 	}

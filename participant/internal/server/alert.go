@@ -163,7 +163,8 @@ func (a *alerts) recordFailures(kind string, ref resource.Ref, calls uint64, err
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if b := a.active[kind][ref.ID]; b != nil {
-		b.failed, b.err = calls, fsm.Truncate(err.Error(), maxErrorText)
+		b.failed = calls
+		b.err = fsm.Truncate(err.Error(), maxErrorText)
 	}
 }
 

@@ -57,7 +57,8 @@ func TestLostDecisionNamesItsCauses(t *testing.T) {
 			}
 		}
 	}
-	first, second := resource.Ref{ID: "t1"}, resource.Ref{ID: "t2"}
+	first := resource.Ref{ID: "t1"}
+	second := resource.Ref{ID: "t2"}
 
 	a.raise(lostForgotten, first)
 	a.raise(lostMismatch, second)

@@ -47,7 +47,8 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 		} else if d, ok := decisionFrom(b, p); !ok {
 			result.Message = "the outcome must be COMMIT or ABORT; only ABORT can be presumed"
 		} else {
-			decisions, results = append(decisions, d), append(results, result)
+			decisions = append(decisions, d)
+			results = append(results, result)
 			spans = append(spans, tracing.Continue(p.GetTraceparent(), "settle", b.ID))
 		}
 	}
@@ -71,7 +72,8 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 		return nil, err
 	}
 	for i, st := range settlements {
-		results[i].Settled, results[i].Message = st.Settled, fsm.Truncate(st.Message, fsm.MaxReasonBytes)
+		results[i].Settled = st.Settled
+		results[i].Message = fsm.Truncate(st.Message, fsm.MaxReasonBytes)
 		s.reportSettlement(decisions[i], st)
 	}
 	s.metrics.settling.Observe(time.Since(start).Seconds())
@@ -113,7 +115,8 @@ func (s *Server) settleApplications(ctx context.Context, db sqldb.ApplicationDat
 		if d.Presumed && d.Generation < generation { // only a former generation's leader says so (A7)
 			settlements[i] = sqldb.Kept
 		} else {
-			apply, at = append(apply, d), append(at, i)
+			apply = append(apply, d)
+			at = append(at, i)
 		}
 	}
 	if len(apply) > 0 {

@@ -76,7 +76,8 @@ func newApplications(f *fixture) *applications {
 	a := &applications{fixture: f}
 	a.onQuestion.Store(new(func() {}))
 	a.counter = f.c
-	f.cfg.ResourceManager, f.leader.applications = a, a.respond
+	f.cfg.ResourceManager = a
+	f.leader.applications = a.respond
 	return a
 }
 
@@ -155,7 +156,9 @@ func (a *applications) respond(req *pb.ApplicationOutcomesRequest) *pb.Applicati
 		a.Errorf("an invalid question with %d names", len(names))
 	}
 	(*a.onQuestion.Load())()
-	answers, lost, needed := a.answers.all(), a.lost.all(), a.needed.all()
+	answers := a.answers.all()
+	lost := a.lost.all()
+	needed := a.needed.all()
 	resp := &pb.ApplicationOutcomesResponse{Decisions: slices.Collect(maps.Values(answers)), Lost: slices.Collect(maps.Keys(lost))}
 	for _, name := range req.GetTimedOut() {
 		if answers[name] == nil && !lost[name] {
@@ -213,9 +216,14 @@ func (a *applications) list(req *pb.ListPreparedRequest) *pb.ListPreparedRespons
 
 func TestSettleApplications(t *testing.T) {
 	runApplications(t, func(a *applications) {
-		committed, aborted, stuck, undecided := a.add(branchOf("a", 1)), a.add(branchOf("a", 2)), a.add(branchOf("b", 1)), a.add(branchOf("c", 1))
-		restored, lost := a.add(branchOf("d", 1, olderEpoch)), a.add(branchOf("d", 2, olderGeneration))
-		foreign, neighbour := a.add(branchOf("e", 1, otherCluster)), a.add(branchOf("e", 2, func(o *receipt.Owner) { o.Participant = receipt.Digest("q") }))
+		committed := a.add(branchOf("a", 1))
+		aborted := a.add(branchOf("a", 2))
+		stuck := a.add(branchOf("b", 1))
+		undecided := a.add(branchOf("c", 1))
+		restored := a.add(branchOf("d", 1, olderEpoch))
+		lost := a.add(branchOf("d", 2, olderGeneration))
+		foreign := a.add(branchOf("e", 1, otherCluster))
+		neighbour := a.add(branchOf("e", 2, func(o *receipt.Owner) { o.Participant = receipt.Digest("q") }))
 		a.stuck.put(stuck, 0)
 		want(a.fixture, "results", a.settle(
 			decide(stuck, pb.Outcome_COMMIT), decide(foreign, pb.Outcome_COMMIT), decide(neighbour, pb.Outcome_ABORT), presume(lost), presume(restored),
@@ -261,7 +269,9 @@ func TestOrphansAreSettledWithinASecond(t *testing.T) {
 	for phase := range 4 { // of the prepare between two lists
 		runApplications(t, func(a *applications) {
 			advance(time.Duration(phase)*60*time.Millisecond + time.Millisecond)
-			committed, released, abandoned := a.add(branchOf("a", 1)), a.add(branchOf("a", 2)), a.add(branchOf("b", 1))
+			committed := a.add(branchOf("a", 1))
+			released := a.add(branchOf("a", 2))
+			abandoned := a.add(branchOf("b", 1))
 			a.answers.put(committed, decide(committed, pb.Outcome_COMMIT))
 			a.answers.put(released, presume(released))
 			advance(400 * time.Millisecond)
@@ -293,7 +303,9 @@ func TestNoQuestionsWithoutOrphansOrMarkers(t *testing.T) {
 // An answer may be outdated or about something that was not asked.
 func TestAnswersBeyondTheQuestionAreIgnored(t *testing.T) {
 	runApplications(t, func(a *applications) {
-		gone, young, unclear := a.add(branchOf("a", 1)), branchOf("b", 1), a.add(branchOf("c", 1))
+		gone := a.add(branchOf("a", 1))
+		young := branchOf("b", 1)
+		unclear := a.add(branchOf("c", 1))
 		a.answers.put(young, presume(young))
 		a.lost.put(young, true)
 		a.answers.put(unclear, decide(unclear, pb.Outcome_OUTCOME_UNSPECIFIED))
@@ -368,7 +380,8 @@ func TestApplicationBranchesInDoubt(t *testing.T) {
 
 func TestBranchesFromBeforeARestoreWaitForAnOperator(t *testing.T) {
 	runApplications(t, func(a *applications) {
-		lost, kept := a.add(branchOf("a", 1, olderGeneration)), a.add(branchOf("b", 1, olderEpoch))
+		lost := a.add(branchOf("a", 1, olderGeneration))
+		kept := a.add(branchOf("b", 1, olderEpoch))
 		refused := a.add(branchOf("c", 1, olderGeneration)) // by a leader of its own generation, which still runs
 		a.lost.put(lost, true)
 		advance(2 * time.Minute)
@@ -442,7 +455,8 @@ func TestMarkersAreDeleted(t *testing.T) {
 			mark(branchOf("c", i))
 		}
 		// This branch commits after the first page was read. The answer to that page is not about it.
-		late, questions := branchOf("0", 0), 0
+		late := branchOf("0", 0)
+		questions := 0
 		a.onQuestion.Store(new(func() {
 			if questions++; questions == 1 {
 				mark(late)

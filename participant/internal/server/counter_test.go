@@ -117,7 +117,8 @@ func (c *counter) Prepare(_ context.Context, w resource.Work) (vote resource.Vot
 		if v.Step != resource.Execute {
 			vote = v.Vote()
 		} else if r.key, vote = d.execute(w); vote.Kind == pb.Vote_VOTE_PREPARED {
-			v.Entry, v.MustSave = v.Entry.Hold(w, vote.Result), true
+			v.Entry = v.Entry.Hold(w, vote.Result)
+			v.MustSave = true
 		}
 		if v.MustSave {
 			d.store(w.ID, record{v.Entry, r.key})

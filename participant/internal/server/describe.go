@@ -97,10 +97,12 @@ func firstPage(list []*pb.PreparedBranch, size int) (page []*pb.PreparedBranch, 
 // oldest returns the number of prepared branches of both kinds, and the age of the oldest.
 func (s *Server) oldest() (n int, age time.Duration) {
 	for b := range s.doubt.all {
-		n, age = n+1, max(age, time.Since(b.since))
+		n++
+		age = max(age, time.Since(b.since))
 	}
 	for _, b := range s.apps.list() {
-		n, age = n+1, max(age, time.Since(b.since))
+		n++
+		age = max(age, time.Since(b.since))
 	}
 	return n, age
 }

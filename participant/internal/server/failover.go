@@ -177,7 +177,8 @@ func (s *Server) CheckCommits(ctx context.Context, req *pb.CheckCommitsRequest) 
 	work.SetLimit(checkWorkers)
 	for i, b := range branches {
 		if b.GetRun() != "" {
-			applications[refs[i].Digest], runs = i, append(runs, refs[i].ID+":"+b.GetRun())
+			applications[refs[i].Digest] = i
+			runs = append(runs, refs[i].ID+":"+b.GetRun())
 			continue
 		}
 		work.Go(func() (err error) {
@@ -223,7 +224,8 @@ func (s *Server) checkApplications(ctx context.Context, runs []string, wanted ma
 	var indexes []int
 	for _, b := range found {
 		if i, ok := wanted[fsm.DigestOf([]byte(b.Name))]; ok && !slices.Contains(indexes, i) {
-			decisions, indexes = append(decisions, sqldb.ApplicationDecision{Branch: b, Commit: true}), append(indexes, i)
+			decisions = append(decisions, sqldb.ApplicationDecision{Branch: b, Commit: true})
+			indexes = append(indexes, i)
 		}
 	}
 

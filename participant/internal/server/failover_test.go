@@ -48,7 +48,8 @@ func runFailover(t *testing.T, test func(d *failover)) {
 
 // enter starts an epoch, and tells the Server.
 func (d *failover) enter(epoch uint32) {
-	d.instance, d.epoch = fmt.Sprint("data/", epoch), epoch
+	d.instance = fmt.Sprint("data/", epoch)
+	d.epoch = epoch
 	d.settle()
 }
 
@@ -198,7 +199,8 @@ func TestFenceOfAnOlderEpochChangesNothing(t *testing.T) {
 		d.enter(2)
 		d.wantCalls("Use data/2")
 
-		d.instance, d.epoch = "data/1", 1
+		d.instance = "data/1"
+		d.epoch = 1
 		for _, d.term = range []uint64{1, 2} { // a new leader may not have applied the epoch yet
 			for _, request := range votesAndAcknowledgements {
 				d.fails(rpc.ReasonNotReady)(request(d))
@@ -206,7 +208,8 @@ func TestFenceOfAnOlderEpochChangesNothing(t *testing.T) {
 			d.fails(rpc.ReasonNotReady)(d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: d.fence()}))
 		}
 
-		d.instance, d.epoch = "", 0
+		d.instance = ""
+		d.epoch = 0
 		d.fails(rpc.ReasonNotReady)(d.commit(nth(1)))
 
 		d.wantCalls()
@@ -220,7 +223,9 @@ func TestRestoredClusterMayUseAnEpochAgain(t *testing.T) {
 	runFailover(t, func(d *failover) {
 		d.enter(5)
 		restored := d.fence()
-		restored.Generation, restored.Instance, restored.Epoch = 2, "data/restored", 3
+		restored.Generation = 2
+		restored.Instance = "data/restored"
+		restored.Epoch = 3
 		_, err := d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: restored})
 		d.must(err)
 		d.wantCalls("Use data/5", "Use data/restored", "Bind")
@@ -237,7 +242,9 @@ func TestRejectedFenceNamesNoInstance(t *testing.T) {
 			rpc.ReasonInvalidArgument:  func(f *pb.Fence) { f.Epoch = fsm.MaxEpoch + 1 },
 		} {
 			f := d.fence()
-			f.Instance, f.Epoch, f.Watermark = "data/2", 2, 99
+			f.Instance = "data/2"
+			f.Epoch = 2
+			f.Watermark = 99
 			change(f)
 			d.fails(reason)(d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: f}))
 			d.fails(reason)(d.server.CheckCommits(d.Context(), &pb.CheckCommitsRequest{Fence: f}))
@@ -253,7 +260,9 @@ func TestRejectedFenceNamesNoInstance(t *testing.T) {
 
 func TestAdmit(t *testing.T) {
 	runFailover(t, func(d *failover) {
-		d.instance, d.epoch, d.term = "data/2", 2, 3
+		d.instance = "data/2"
+		d.epoch = 2
+		d.term = 3
 		_, err := d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: d.fence(), Watermark: 10, WatermarkMs: 1234, UncheckedBelow: 2})
 		d.must(err)
 		binding := resource.Binding{ClusterID: "c1", Generation: 1, Term: 3}
@@ -268,7 +277,9 @@ func TestAdmit(t *testing.T) {
 
 func TestCheckCommits(t *testing.T) {
 	runFailover(t, func(d *failover) {
-		committed, prepared, undecided := d.add(branchOf("a", 1)), d.add(branchOf("a", 2)), d.add(branchOf("a", 3))
+		committed := d.add(branchOf("a", 1))
+		prepared := d.add(branchOf("a", 2))
+		undecided := d.add(branchOf("a", 3))
 		d.settle(decide(committed, pb.Outcome_COMMIT))
 		for n := 1; n <= 4; n++ {
 			d.mustPrepare(nth(n))
@@ -311,7 +322,9 @@ func TestCheckCommitsFailsIfItCannotTell(t *testing.T) {
 func TestEveryPermissionToDeleteHasItsWatermark(t *testing.T) {
 	runFailover(t, func(d *failover) {
 		d.mustPrepare(nth(1))
-		d.floor, d.below, d.watermark = attempt(2), attempt(2), 10
+		d.floor = attempt(2)
+		d.below = attempt(2)
+		d.watermark = 10
 		d.mustSettle(d.commit(nth(1)))
 		advance(2 * d.cfg.ForgetEvery)
 		d.wantCalls("Forget at watermark 10")
@@ -381,7 +394,8 @@ func TestNextEpochWaitsForAPresumedAbortUntilItsDeadline(t *testing.T) {
 		d.mustPrepare(nth(1))
 		d.answer(nth(1), pb.BranchOutcome_PRESUMED_ABORT)
 		next := d.fence()
-		next.Instance, next.Epoch = "data/2", 2
+		next.Instance = "data/2"
+		next.Epoch = 2
 
 		var err error
 		d.during.Store(new(func() {

@@ -51,7 +51,8 @@ func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 	if err := checkFence(f.cfg.Name, f.identity.Incarnation, p); err != nil {
 		return err
 	}
-	floor, finishedBelow := rpc.AttemptFrom(p.GetFloor()), rpc.AttemptFrom(p.GetFinishedBelow())
+	floor := rpc.AttemptFrom(p.GetFloor())
+	finishedBelow := rpc.AttemptFrom(p.GetFinishedBelow())
 	if floor.Less(finishedBelow) { // protocol violation: attempts at or above the floor may still be prepared
 		finishedBelow = floor
 	}

@@ -40,7 +40,8 @@ func TestRefusals(t *testing.T) {
 	for _, tt := range tests {
 		subtest(t, tt.name, func(f *fixture) {
 			f.open()
-			f.term, f.floor = 5, attempt(10)
+			f.term = 5
+			f.floor = attempt(10)
 			f.mustPrepare(nth(10))
 			before, _ := f.c.Identity(f.Context())
 			req := f.prepareRequest(nth(11))
@@ -73,7 +74,8 @@ func TestFenceRises(t *testing.T) {
 
 		// A new generation restarts the terms, and the new binding is stored.
 		req := f.prepareRequest(nth(3))
-		req.Fence.Generation, req.Fence.Term = 2, 1
+		req.Fence.Generation = 2
+		req.Fence.Term = 1
 		if resp, err := f.server.Prepare(f.Context(), req); err != nil || resp.GetVote() != pb.Vote_VOTE_PREPARED {
 			f.Fatalf("Prepare of a new generation: %v, %v", resp, err)
 		}

@@ -147,7 +147,10 @@ func run(t *testing.T, test func(f *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &fixture{T: t, cfg: server.DefaultConfig(), c: &counter{disk: newDisk()}, leader: &fakeNode{}, metrics: prometheus.NewRegistry(), term: 1}
 		f.rm = newHooked(f.c)
-		f.cfg.Name, f.cfg.ResourceManager, f.cfg.Cluster, f.cfg.Metrics = "p", f.rm, fakeCluster{f.leader}, f.metrics
+		f.cfg.Name = "p"
+		f.cfg.ResourceManager = f.rm
+		f.cfg.Cluster = fakeCluster{f.leader}
+		f.cfg.Metrics = f.metrics
 		f.cfg.Logger = hclog.New(&hclog.LoggerOptions{Output: &f.log, Level: hclog.Debug})
 		test(f)
 	})

@@ -47,7 +47,9 @@ func (c *journalCleaner) forgetLoop(ctx context.Context) {
 		case <-c.forgetNow:
 		}
 		c.settledSince.Store(0)
-		dropped, more, err := 0, false, error(nil)
+		dropped := 0
+		more := false
+		err := error(nil)
 		if latest := *c.fence.finishedBelow.Load(); below.Less(latest) {
 			if dropped, more, err = c.forgetBelow(ctx, latest); err == nil && !more {
 				below = latest

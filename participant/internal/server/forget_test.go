@@ -38,7 +38,8 @@ func TestForget(t *testing.T) {
 		follower := &fakeNode{follower: true, finished: func(resource.Ref) bool { return true }}
 		follower.floor.Store(100)
 		f.leader.finished = func(r resource.Ref) bool { return r != nth(1).Ref }
-		f.cfg.Cluster, f.cfg.ForgetEvery = fakeCluster{follower, f.leader}, 10*time.Millisecond
+		f.cfg.Cluster = fakeCluster{follower, f.leader}
+		f.cfg.ForgetEvery = 10 * time.Millisecond
 		f.open()
 		for n := 1; n <= 6; n += 2 {
 			f.mustPrepare(nth(n))
@@ -94,7 +95,8 @@ func TestForgetSkipsRetainedBranches(t *testing.T) {
 func TestForgetUnderSteadyLoad(t *testing.T) {
 	run(t, func(f *fixture) {
 		var released, gone atomic.Bool
-		first, last := nth(1).Ref, uint64(1)
+		first := nth(1).Ref
+		last := uint64(1)
 		f.leader.floor.Store(math.MaxUint64)
 		f.leader.finished = func(r resource.Ref) bool { return r != first || released.Load() }
 		f.rm.finished = func(_ context.Context, limit int) (refs []resource.Ref, _ error) {
@@ -154,14 +156,16 @@ func TestForgetFinishedBelow(t *testing.T) {
 	run(t, func(f *fixture) {
 		f.leader.finished = func(r resource.Ref) bool { return r.Attempt.Sequence <= 1950 }
 		f.open()
-		f.floor, f.below = attempt(990), attempt(1000) // FinishedBelow exceeds the floor
+		f.floor = attempt(990)
+		f.below = attempt(1000) // FinishedBelow exceeds the floor
 		f.rollBackMany(0)
 		want(f, "branches left", f.finished(), 1001-989)
 		want(f, "inquiries", f.leader.calls.Swap(0), 0)
 		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(7)))
 
 		time.Sleep(time.Second)
-		f.floor, f.below = attempt(1995), attempt(500) // a stale FinishedBelow
+		f.floor = attempt(1995)
+		f.below = attempt(500) // a stale FinishedBelow
 		f.rollBackMany(1001)
 		want(f, "branches left", f.finished(), 2002-989)
 		wantRange(f, "inquiries", f.leader.calls.Swap(0), 1, maxInquiries)
@@ -194,14 +198,16 @@ func TestFinishedBelowKeepsOlderGenerations(t *testing.T) {
 			f.mustPrepare(w)
 			restored := &pb.Fence{ClusterId: "c1", Generation: 2, Term: 3, Participant: "p", Floor: &pb.Attempt{Generation: 2, Term: 3, Sequence: 500}}
 			if received == "before" {
-				f.floor, f.below = attempt(5), attempt(5)
+				f.floor = attempt(5)
+				f.below = attempt(5)
 			} else {
 				restored.FinishedBelow = restored.Floor
 			}
 			f.mustSettle(f.commit(w))
 			for n := 1; n <= 1002; n++ {
 				b := nth(n).Proto("p")
-				b.Attempt.Generation, b.Attempt.Term = 2, 3
+				b.Attempt.Generation = 2
+				b.Attempt.Term = 3
 				f.mustSettle(f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: restored, Branch: b}))
 			}
 			synctest.Wait()

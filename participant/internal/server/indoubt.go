@@ -52,7 +52,8 @@ func (d *inDoubtSet) addLocked(ref resource.Ref, delay time.Duration) {
 	case b == nil:
 		d.branches[ref.ID] = &inDoubtBranch{ref: ref, since: now, due: now.Add(delay)}
 	case b.ref != ref:
-		b.ref, b.due = ref, now.Add(delay)
+		b.ref = ref
+		b.due = now.Add(delay)
 	}
 }
 
@@ -122,7 +123,8 @@ func (d *inDoubtSet) postpone(ref resource.Ref, delay time.Duration, alerted boo
 	defer d.mu.Unlock()
 	if b := d.branches[ref.ID]; b != nil && b.ref == ref {
 		b.inquiries++
-		b.due, b.alerted = time.Now().Add(delay), b.alerted || alerted
+		b.due = time.Now().Add(delay)
+		b.alerted = b.alerted || alerted
 	}
 }
 

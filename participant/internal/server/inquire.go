@@ -133,18 +133,21 @@ func (q *inquirer) inquire(ctx context.Context) {
 // handleAnswer acts on the cluster's answer for one branch. Only COMMIT and ABORT settle it (P7).
 func (q *inquirer) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) {
 	q.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
-	delay, alerted := waitDelay, false
+	delay := waitDelay
+	alerted := false
 	switch answer {
 	case pb.BranchOutcome_ANSWER_UNSPECIFIED:
 		delay = unansweredDelay
 	case pb.BranchOutcome_COMMIT, pb.BranchOutcome_ABORT:
 		q.settleLater(ref, answer == pb.BranchOutcome_COMMIT, 0)
 	case pb.BranchOutcome_FORGOTTEN:
-		delay, alerted = operatorDelay, true
+		delay = operatorDelay
+		alerted = true
 		q.alerts.resolve(ref, alertInDoubt)
 		q.alerts.raiseIfPrepared(lostForgotten, ref)
 	case pb.BranchOutcome_MISMATCH:
-		delay, alerted = operatorDelay, true
+		delay = operatorDelay
+		alerted = true
 		q.alerts.resolve(ref, alertInDoubt)
 		q.alerts.raiseIfPrepared(lostMismatch, ref)
 	}
@@ -160,7 +163,8 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 
 // queryNodes completes req to an inquiry about refs, and sends it with askAll.
 func (s *Server) queryNodes(ctx context.Context, timeout time.Duration, req *pb.OutcomesRequest, refs []resource.Ref, handle func(*pb.OutcomesResponse) (done bool)) error {
-	req.ClusterId, req.Participant = s.fence.binding.Load().ClusterID, s.cfg.Name
+	req.ClusterId = s.fence.binding.Load().ClusterID
+	req.Participant = s.cfg.Name
 	for _, r := range refs {
 		req.Branches = append(req.Branches, r.Proto(s.cfg.Name))
 	}

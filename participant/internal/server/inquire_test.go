@@ -27,7 +27,8 @@ const (
 func TestInquiryAfterRestart(t *testing.T) {
 	run(t, func(f *fixture) {
 		follower := &fakeNode{follower: true}
-		f.cfg.Cluster, f.cfg.InquiryDelay = fakeCluster{follower, {hanging: true}, f.leader}, time.Minute
+		f.cfg.Cluster = fakeCluster{follower, {hanging: true}, f.leader}
+		f.cfg.InquiryDelay = time.Minute
 		f.open()
 		for n := 1; n <= 3; n++ {
 			f.mustPrepare(nth(n))
@@ -122,7 +123,8 @@ func TestOtherHeldTriggersInquiry(t *testing.T) {
 	run(t, func(f *fixture) {
 		f.cfg.InquiryDelay = time.Minute
 		f.open()
-		older, newer := nth(1), work("t1", 2, "add other")
+		older := nth(1)
+		newer := work("t1", 2, "add other")
 		f.mustPrepare(older)
 		f.answer(older, answerAbort)
 		f.fails(rpc.ReasonOtherHeld)(f.rollback(newer))
@@ -239,7 +241,8 @@ func TestHangingNodesDoNotDelayAlerts(t *testing.T) {
 func TestHangingNodeDoesNotDelayInquiry(t *testing.T) {
 	run(t, func(f *fixture) {
 		hanging := &fakeNode{hanging: true}
-		f.cfg.Cluster, f.cfg.InquiryDelay = fakeCluster{hanging, f.leader}, 4*time.Millisecond
+		f.cfg.Cluster = fakeCluster{hanging, f.leader}
+		f.cfg.InquiryDelay = 4 * time.Millisecond
 		f.open()
 		f.answer(nth(1), answerCommit)
 		f.mustPrepare(nth(1))
@@ -268,7 +271,8 @@ func TestOtherEndpoint(t *testing.T) {
 // A newer attempt takes over a branch without this process noticing. Settling the stale attempt fails with
 // OTHER_HELD, and the following rescan finds the newer one.
 func TestTakenOverUnnoticed(t *testing.T) {
-	older, newer := nth(1), work("t1", 2, "add k1")
+	older := nth(1)
+	newer := work("t1", 2, "add k1")
 	for name, takeOver := range map[string]func(f *fixture){
 		"by another endpoint": func(f *fixture) {
 			_, err := f.c.Prepare(f.Context(), newer)
@@ -300,7 +304,9 @@ func TestTakenOverUnnoticed(t *testing.T) {
 // A branch that is committed and forgotten during a rescan does not return to the in-doubt set.
 func TestSettledWhileListed(t *testing.T) {
 	run(t, func(f *fixture) {
-		w, listed, resume := nth(1), make(chan struct{}), make(chan struct{})
+		w := nth(1)
+		listed := make(chan struct{})
+		resume := make(chan struct{})
 		f.rm.held = func(ctx context.Context) ([]resource.PreparedBranch, error) {
 			held, err := f.c.Held(ctx)
 			if len(held) > 0 {

@@ -117,6 +117,7 @@ func (p *scanPace) observe(start time.Time) { p.current += time.Since(start) }
 // endPass returns the pause before the next pass, which is at least shortest. A single slow pass does not lengthen it.
 func (p *scanPace) endPass(shortest time.Duration) time.Duration {
 	cost := min(p.current, p.previous)
-	p.previous, p.current = p.current, 0
+	p.previous = p.current
+	p.current = 0
 	return max(shortest, min(scanPauseFactor*cost, maxScanPause))
 }

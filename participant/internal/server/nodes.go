@@ -74,8 +74,11 @@ func (s *Server) askLeader(ctx context.Context, timeout time.Duration, req *pb.A
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	req.ClusterId, req.Participant, req.Epoch = cluster, s.cfg.Name, s.fence.epoch.now().number
-	nodes, n := s.cfg.Cluster.Nodes(), s.nextNode.Load()
+	req.ClusterId = cluster
+	req.Participant = s.cfg.Name
+	req.Epoch = s.fence.epoch.now().number
+	nodes := s.cfg.Cluster.Nodes()
+	n := s.nextNode.Load()
 	if len(nodes) == 0 {
 		return nil, errors.New("no node is known")
 	}

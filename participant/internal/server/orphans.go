@@ -288,7 +288,8 @@ func (o *orphanResolver) inquireApplications(ctx context.Context, db sqldb.Appli
 				answer = pb.BranchOutcome_COMMIT
 			}
 			b.settling = true
-			decided, decisions = append(decided, b), append(decisions, d)
+			decided = append(decided, b)
+			decisions = append(decisions, d)
 		case lost[b.Name]:
 			answer = pb.BranchOutcome_FORGOTTEN
 			b.needsOperator = true
@@ -312,7 +313,8 @@ func (o *orphanResolver) settleOrphans(ctx context.Context, db sqldb.Application
 	o.apps.mu.Lock()
 	defer o.apps.mu.Unlock()
 	for i, d := range decisions {
-		b, failure := branches[i], err
+		b := branches[i]
+		failure := err
 		switch {
 		case err != nil:
 		case settlements[i] == sqldb.Kept: // the branch now awaits an operator

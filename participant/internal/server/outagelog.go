@@ -32,7 +32,8 @@ func (o *OutageLog) Report(err error) {
 		o.warned = false
 		o.Logger.Info(o.Recovered)
 	case err != nil && time.Since(o.warnedAt) >= warnEvery:
-		o.warned, o.warnedAt = true, time.Now()
+		o.warned = true
+		o.warnedAt = time.Now()
 		o.Logger.Warn(o.Failure, "error", err)
 	}
 }

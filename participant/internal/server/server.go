@@ -118,7 +118,9 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 func (s *Server) startLoops() {
 	if db, ok := s.rm.(sqldb.ApplicationDatabase); ok {
 		s.activity = &activity{turns: make(chan struct{})}
-		pings, orphans, markers := newPinger(s), &orphanResolver{Server: s}, &markerCleaner{Server: s}
+		pings := newPinger(s)
+		orphans := &orphanResolver{Server: s}
+		markers := &markerCleaner{Server: s}
 		s.spawn(func(ctx context.Context) { pings.pingLoop(ctx, db) })
 		s.spawn(func(ctx context.Context) { orphans.orphanLoop(ctx, db) })
 		s.spawn(func(ctx context.Context) { markers.markerLoop(ctx, db) })
@@ -147,7 +149,8 @@ func (s *Server) startLoops() {
 	s.spawn(notifier.Run)
 	s.spawn(s.followOffers)
 
-	inquiries, journal := &inquirer{Server: s}, &journalCleaner{Server: s}
+	inquiries := &inquirer{Server: s}
+	journal := &journalCleaner{Server: s}
 	s.spawn(inquiries.inquireLoop)
 	s.spawn(journal.forgetLoop)
 }

@@ -110,7 +110,8 @@ func (c *concurrency) add(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.now += n
-	c.peak, c.calls = max(c.peak, c.now), c.calls+max(n, 0)
+	c.peak = max(c.peak, c.now)
+	c.calls = c.calls + max(n, 0)
 }
 
 // If all commits fail, the goroutines and concurrent calls are bounded, and Close stops them.
@@ -125,7 +126,8 @@ func TestSettleRetriesAreBounded(t *testing.T) {
 			}
 			return resource.Settlement{}, errBusy
 		}
-		f.cfg.Logger, f.cfg.ForgetEvery = nil, time.Hour
+		f.cfg.Logger = nil
+		f.cfg.ForgetEvery = time.Hour
 		f.open()
 		before := runtime.NumGoroutine()
 		for n := 1; n <= branches; n++ {

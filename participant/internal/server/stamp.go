@@ -22,7 +22,8 @@ func (s *Server) Stamp(ctx context.Context, req *pb.StampRequest) (_ *pb.StampRe
 		return nil, err
 	}
 
-	resp, db := &pb.StampResponse{}, s.fence.epoch.db
+	resp := &pb.StampResponse{}
+	db := s.fence.epoch.db
 	switch req.GetStep() {
 	case pb.StampRequest_WRITE:
 		err = db.WriteStamp(ctx, req.GetStamp())

@@ -113,7 +113,8 @@ func (s *Server) vote(ctx context.Context, w resource.Work) (resource.Vote, erro
 		if err == nil {
 			return s.checkVote(ctx, w, vote)
 		}
-		delay, again := delays.NextBackOff(), false
+		delay := delays.NextBackOff()
+		again := false
 		if t, ok := errors.AsType[*TransientError](err); ok && t.Unavailable {
 			again = time.Now().Add(delay).Before(lastRetry)
 		} else {

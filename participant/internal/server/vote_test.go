@@ -171,7 +171,8 @@ func TestBudget(t *testing.T) {
 				ctx, cancel = context.WithTimeout(ctx, tt.deadline)
 				defer cancel()
 			}
-			req, start := f.prepareRequest(nth(1)), time.Now()
+			req := f.prepareRequest(nth(1))
+			start := time.Now()
 			req.BudgetMs = tt.ms
 			f.fails(rpc.ReasonDeadline)(f.server.Prepare(ctx, req))
 			want(f, "duration", time.Since(start), tt.want)

@@ -13,12 +13,14 @@ type adaptiveLimit struct {
 // observe adapts the limit to the result of one branch.
 func (l *adaptiveLimit) observe(conflict bool) {
 	if conflict {
-		l.current, l.streak = max(1, l.current/2), 0
+		l.current = max(1, l.current/2)
+		l.streak = 0
 		return
 	}
 
 	l.streak++
 	if l.current < l.ceiling && l.streak >= growAfter*l.current {
-		l.current, l.streak = l.current+1, 0
+		l.current++
+		l.streak = 0
 	}
 }

@@ -48,7 +48,9 @@ type Findings []*pb.Finding
 // Check adds a FINE finding with okText if ok, and otherwise one of the given level with problem and hint.
 func (f *Findings) Check(ok bool, level pb.Finding_Level, subject, okText, problem, hint string) {
 	if ok {
-		level, problem, hint = pb.Finding_FINE, okText, ""
+		level = pb.Finding_FINE
+		problem = okText
+		hint = ""
 	}
 	*f = append(*f, &pb.Finding{Level: level, Subject: subject, Message: problem, Mend: hint})
 }

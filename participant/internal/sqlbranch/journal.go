@@ -24,7 +24,8 @@ func (c *Cursor) Finished(limit int, page func(after string, dest []any, add fun
 	var id string
 	var entry, overlay []byte
 	for {
-		start, n := c.after, 0
+		start := c.after
+		n := 0
 		err = page(start, []any{&id, &entry, &overlay}, func() error {
 			view, err := Decode(id, entry, overlay)
 			if err != nil {
@@ -33,7 +34,8 @@ func (c *Cursor) Finished(limit int, page func(after string, dest []any, add fun
 			if o := view.Overlay; o != nil { // its branch may still be prepared, and is then not finished
 				view = Merge(view.Row, o, o.Branch)
 			}
-			refs, c.after = append(refs, view.Entry.Finished()...), id
+			refs = append(refs, view.Entry.Finished()...)
+			c.after = id
 			n++
 			return nil
 		})

@@ -36,7 +36,8 @@ func Decode(id string, entry, overlay []byte, prepared ...resource.Ref) (View, e
 // Merge combines entry row, overlay and at most one prepared branch. The caller must list the prepared branches
 // before it reads the rows. Merging an already folded overlay again changes nothing.
 func Merge(row resource.JournalEntry, o *Overlay, prepared ...resource.Ref) View {
-	view, e := View{Row: row, Overlay: o}, row
+	view := View{Row: row, Overlay: o}
+	e := row
 	if o != nil {
 		e = e.Forget(o.Floor, o.Forgotten)
 	}
@@ -50,7 +51,8 @@ func Merge(row resource.JournalEntry, o *Overlay, prepared ...resource.Ref) View
 	case o == nil:
 	case e.Held != nil && o.Branch == view.Branch: // the overlay belongs to the prepared branch
 		e = refuse(e, o.Refused)
-		e.Held.Attempt, view.RollbackStarted = o.Attempt, o.RollbackStarted
+		e.Held.Attempt = o.Attempt
+		view.RollbackStarted = o.RollbackStarted
 	default: // the overlay was left by an earlier branch
 		e = foldOverlay(e, *o)
 		view.NeedsFold = e.Held == nil
@@ -71,7 +73,9 @@ func (v View) BranchOverlay() Overlay {
 	if v.Overlay != nil && v.Overlay.Branch == v.Branch {
 		o = *v.Overlay
 	} else if v.Overlay != nil {
-		o.Refused, o.Forgotten, o.Floor = v.Overlay.Refused, v.Overlay.Forgotten, v.Overlay.Floor
+		o.Refused = v.Overlay.Refused
+		o.Forgotten = v.Overlay.Forgotten
+		o.Floor = v.Overlay.Floor
 	}
 	return o
 }
@@ -79,7 +83,8 @@ func (v View) BranchOverlay() Overlay {
 // OnPrepare returns the journal's verdict on a Prepare of ref. If MustSave is set, the caller must make the returned
 // overlay durable before it votes.
 func (v View) OnPrepare(ref resource.Ref, floor rpc.Attempt) (resource.PrepareVerdict, Overlay) {
-	verdict, o := v.Entry.OnPrepare(ref, floor), v.BranchOverlay()
+	verdict := v.Entry.OnPrepare(ref, floor)
+	o := v.BranchOverlay()
 	if verdict.Step == resource.TakeOver {
 		o.Attempt = ref.Attempt
 	} else if verdict.MustSave && !slices.Contains(o.Refused, ref) {

@@ -165,7 +165,9 @@ func probes(e resource.JournalEntry, floor rpc.Attempt) string {
 	for n := range uint64(attempts) {
 		for _, content := range []byte{1, 2} {
 			ref := refOf(n+1, content)
-			p, c, r := e.OnPrepare(ref, floor), e.OnCommit(ref), e.OnRollback(ref)
+			p := e.OnPrepare(ref, floor)
+			c := e.OnCommit(ref)
+			r := e.OnRollback(ref)
 			s += fmt.Sprintf("%d/%d: %d %v, %d %v, %d %v\n", n+1, content, p.Step, p.Code, c.Step, c.Settled, r.Step, r.Settled)
 		}
 	}
@@ -181,7 +183,8 @@ func refOf(n uint64, content byte) resource.Ref {
 // The merged state behaves like a single entry for any sequence of calls and any crash between writes.
 func TestMergeMatchesSingleEntry(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		d, w := &database{}, &oracle{}
+		d := &database{}
+		w := &oracle{}
 		for range rapid.IntRange(1, 25).Draw(t, "steps") {
 			ref := refOf(rapid.Uint64Range(1, attempts).Draw(t, "attempt"), rapid.SampledFrom([]byte{1, 1, 2}).Draw(t, "content"))
 			stop := rapid.SampledFrom([]int{-1, -1, 0, 1, 2, 3}).Draw(t, "stops after")
@@ -214,7 +217,8 @@ func TestMergeMatchesSingleEntry(t *testing.T) {
 				vote, code := w.prepare(ref)
 				want = fmt.Sprint(vote, code)
 			case "forget":
-				w.e, w.floor = w.e.Forget(floor, refs), floor
+				w.e = w.e.Forget(floor, refs)
+				w.floor = floor
 			default:
 				want = w.settle(ref, kind == "commit").String()
 			}

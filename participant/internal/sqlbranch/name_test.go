@@ -33,7 +33,9 @@ func drawOwner(t *rapid.T, label string) Owner {
 
 func TestNamesReadBack(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		mine, other, ref := drawOwner(t, "my"), drawOwner(t, "other"), drawRef(t, "a")
+		mine := drawOwner(t, "my")
+		other := drawOwner(t, "other")
+		ref := drawRef(t, "a")
 		want := Ours
 		switch {
 		case mine.Cluster != other.Cluster:
@@ -61,7 +63,9 @@ func TestNamesReadBack(t *testing.T) {
 // Different branches have different names, even if one id is a prefix of the other (P16).
 func TestNamesAreUnambiguous(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		o, a, b := drawOwner(t, "my"), drawRef(t, "a"), drawRef(t, "b")
+		o := drawOwner(t, "my")
+		a := drawRef(t, "a")
+		b := drawRef(t, "b")
 		b.Digest = a.Digest
 		if rapid.Bool().Draw(t, "same attempt") {
 			b.Attempt = a.Attempt

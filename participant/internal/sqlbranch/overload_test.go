@@ -72,7 +72,8 @@ func (d *fakeDB) settle() {
 func transact(dbs []*fakeDB, w participant.Work, settling *sync.WaitGroup) (committed bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	votes, decided := make(chan error, len(dbs)), make(chan struct{})
+	votes := make(chan error, len(dbs))
+	decided := make(chan struct{})
 	for _, d := range dbs {
 		settling.Go(func() {
 			d.pause(4 * time.Millisecond) // network delay

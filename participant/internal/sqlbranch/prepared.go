@@ -29,7 +29,8 @@ func (p *PreparedSet) Add(b Prepared) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.listed == nil {
-		p.listed, p.gone = map[string]Prepared{}, map[string]Prepared{}
+		p.listed = map[string]Prepared{}
+		p.gone = map[string]Prepared{}
 	}
 	p.listed[b.ID] = b
 	delete(p.gone, b.ID)
@@ -67,7 +68,8 @@ func (p *PreparedSet) Remove(ref resource.Ref) {
 func (p *PreparedSet) Clear() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.listed, p.gone = nil, nil
+	p.listed = nil
+	p.gone = nil
 }
 
 // Refresh calls list, which must call add for each branch that the database lists. The branches that were prepared

@@ -73,10 +73,14 @@ func (c *CensusCollector) Collect(to chan<- prometheus.Metric) {
 		gauge(describeCapacity, float64(capacity))
 	}
 	for owner, whose := range preparedOwners {
-		n, oldest, blocked := 0, 0.0, 0
+		n := 0
+		oldest := 0.0
+		blocked := 0
 		for _, p := range census.GetPrepared() {
 			if p.GetOwner() == owner {
-				n, oldest, blocked = n+1, max(oldest, p.GetAgeSeconds()), blocked+len(p.GetBlocks())
+				n++
+				oldest = max(oldest, p.GetAgeSeconds())
+				blocked = blocked + len(p.GetBlocks())
 			}
 		}
 		gauge(describePrepared, float64(n), whose)

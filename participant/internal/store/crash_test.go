@@ -63,7 +63,8 @@ func TestPowerLoss(t *testing.T) {
 			all = append(all, id+"="+model[id])
 		}
 		mu.Lock()
-		after, armed = strings.Join(all, " "), true
+		after = strings.Join(all, " ")
+		armed = true
 		mu.Unlock()
 		must(t, put(s, batch...))
 		mu.Lock()
@@ -107,7 +108,8 @@ func TestFailedWriteIsFinal(t *testing.T) {
 	for n := int32(0); ; n++ {
 		disk := initDisk(t, vfs.NewCrashableMem())
 		inject := errorfs.OnIndex(-1)
-		fatal, done := make(chan error), make(chan error)
+		fatal := make(chan error)
+		done := make(chan error)
 		o := testOptions(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if op.Kind.ReadOrWrite() == errorfs.OpIsWrite && op.Kind != errorfs.OpFileClose && inject.MaybeError(op) != nil {
 				return broken
@@ -173,7 +175,8 @@ func cloneAll(disk *vfs.MemFS) *vfs.MemFS {
 // copyWith copies disk, passing one file through change. If change returns nil, the file is omitted.
 func copyWith(t *testing.T, disk *vfs.MemFS, name string, change func(b []byte) []byte) *vfs.MemFS {
 	t.Helper()
-	copied, path := cloneAll(disk), dir+"/"+name
+	copied := cloneAll(disk)
+	path := dir + "/" + name
 	must(t, copied.Remove(path))
 	if b := change(readFile(t, disk, name)); b != nil {
 		f, err := copied.Create(path, vfs.WriteCategoryUnspecified)

@@ -46,7 +46,8 @@ func (s *Store) Finished(_ context.Context, limit int) ([]resource.Ref, error) {
 				return false, nil
 			}
 			r, err := tx.decodeRecord(id, b)
-			refs, s.finishedAfter = append(refs, r.Entry.Finished()...), id
+			refs = append(refs, r.Entry.Finished()...)
+			s.finishedAfter = id
 			return true, err
 		})
 	}

@@ -146,7 +146,8 @@ func (s *Store) openPebble() (err error) {
 		},
 	}
 	// Every flush spans data and journal, so each compaction rewrites most of the next level. Compact rarely.
-	o.L0CompactionThreshold, o.L0StopWritesThreshold = 12, 24
+	o.L0CompactionThreshold = 12
+	o.L0StopWritesThreshold = 24
 	if o.MemTableSize < 1<<20 { // tiny tables, as in tests, are cheap to compact
 		o.L0CompactionThreshold = 2
 	}

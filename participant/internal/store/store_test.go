@@ -82,9 +82,11 @@ func contents(t *testing.T, s *Store) string {
 // Updates that arrive during a sync share the next one. Each sees the earlier ones, and each fails independently.
 func TestGroupCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o, gate := testOptions(initDisk(t, vfs.NewMem())), make(chan struct{})
+		o := testOptions(initDisk(t, vfs.NewMem()))
+		gate := make(chan struct{})
 		o.Sync = func(sync func() error) error { <-gate; return sync() }
-		s, failed := mustOpen(t, o), errors.New("update failed")
+		s := mustOpen(t, o)
+		failed := errors.New("update failed")
 		var updates sync.WaitGroup
 		queue := func(want error, update func(*Tx) error) {
 			updates.Go(func() {

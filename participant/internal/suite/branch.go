@@ -24,13 +24,16 @@ func (b branch) String() string {
 }
 
 func (b branch) withPayload(key string, payload []byte) branch {
-	b.key, b.Payload, b.Digest = key, payload, fsm.DigestOf(payload)
+	b.key = key
+	b.Payload = payload
+	b.Digest = fsm.DigestOf(payload)
 	return b
 }
 
 // at returns a copy of b with attempt and priority a.
 func (b branch) at(a rpc.Attempt) branch {
-	b.Attempt, b.Priority = a, a
+	b.Attempt = a
+	b.Priority = a
 	return b
 }
 

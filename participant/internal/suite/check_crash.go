@@ -53,7 +53,9 @@ var crashChecks = []Check{
 		}},
 	{"crash/floor is durable", "P8", 0,
 		"a delayed Prepare would run a forgotten branch a second time", func(t *checkRun) {
-			b, never, held := t.newPrepared(), t.newBranch(), t.newPrepared()
+			b := t.newPrepared()
+			never := t.newBranch()
+			held := t.newPrepared()
 			t.commit(b)
 			t.finishBelow(t.nextAttempt(), b.Ref)
 			t.awaitForgetting(b)
@@ -79,7 +81,8 @@ var crashChecks = []Check{
 // crashUnderLoad kills the participant while transactions run, then retries them as a leader would.
 func crashUnderLoad(t *checkRun) {
 	const before, workers = 30, 6 // transactions that begin before the crash
-	branches, voted := make([]branch, 2*before), make([]bool, 2*before)
+	branches := make([]branch, 2*before)
+	voted := make([]bool, 2*before)
 	var next atomic.Int64
 	t.concurrently(workers+1, func(worker int) {
 		if worker == workers {

@@ -27,7 +27,9 @@ var fenceChecks = []Check{
 		}},
 	{"fence/stale term", "P14", 0,
 		"a deposed leader would collect votes for a transaction that its successor has aborted", func(t *checkRun) {
-			before, late, old := t.newPrepared(), t.newBranch(), t.fence()
+			before := t.newPrepared()
+			late := t.newBranch()
+			old := t.fence()
 			t.newLeader(false)
 			t.prepare(before) // a new leader resends Prepare (P9)
 			t.expectError("Prepare with a stale term", t.vote(late, withFence(old)).err, rpc.ReasonStaleTerm)
@@ -35,7 +37,9 @@ var fenceChecks = []Check{
 		}},
 	{"fence/decisions of any term", "P14", 0,
 		"a decision is final even if an old leader sends it; rejecting it leaves the branch in doubt", func(t *checkRun) {
-			old, kept, undone := t.fence(), t.newPrepared(), t.newPrepared()
+			old := t.fence()
+			kept := t.newPrepared()
+			undone := t.newPrepared()
 			t.newLeader(false)
 			t.newPrepared()
 			t.settleWithFence(old, kept, true)
@@ -51,7 +55,9 @@ var fenceChecks = []Check{
 		}},
 	{"floor/held branches stay", "P8", 0,
 		"the floor can pass a prepared branch whose decision has not been delivered yet", func(t *checkRun) {
-			held, undone, next := t.newPrepared(), t.newPrepared(), t.newBranch()
+			held := t.newPrepared()
+			undone := t.newPrepared()
+			next := t.newBranch()
 			t.prepare(next, withFloor(next.Attempt))
 			t.commit(held)
 			t.rollback(undone)
@@ -59,7 +65,10 @@ var fenceChecks = []Check{
 	{"forget/only finished branches", "P8", 0,
 		"a branch that is forgotten while its requests can still arrive may run twice", func(t *checkRun) {
 			// A branch is forgotten only if it is both finished and below the floor.
-			gone, unfinished, above, undone := t.newPrepared(), t.newPrepared(), t.newPrepared(), t.newBranch()
+			gone := t.newPrepared()
+			unfinished := t.newPrepared()
+			above := t.newPrepared()
+			undone := t.newBranch()
 			for _, b := range []branch{gone, unfinished, above} {
 				t.commit(b)
 			}
@@ -89,7 +98,9 @@ func withFloor(floor rpc.Attempt) func(*pb.PrepareRequest) {
 
 // rejectsAll checks that Prepare, Commit and Rollback with a modified fence fail and change nothing.
 func (t *checkRun) rejectsAll(what string, reason rpc.ErrorReason, change func(f *pb.Fence)) {
-	held, fresh, fence := t.newPrepared(), t.newBranch(), t.fence()
+	held := t.newPrepared()
+	fresh := t.newBranch()
+	fence := t.fence()
 	change(fence)
 	t.expectError("Prepare "+what, t.vote(fresh, withFence(fence)).err, reason)
 	for _, commit := range []bool{true, false} {
@@ -181,7 +192,8 @@ var generationChecks = []Check{
 	{"generation/older messages are refused", "P14", 0,
 		"after a restore from backup, surviving nodes of the old generation must be fenced off", func(t *checkRun) {
 			t.newPrepared()
-			old, b := t.fence(), t.newBranch()
+			old := t.fence()
+			b := t.newBranch()
 			old.Generation--
 			b.Attempt.Generation--
 			b.Priority = b.Attempt

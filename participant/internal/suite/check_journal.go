@@ -58,7 +58,8 @@ var journalChecks = []Check{
 			payload := fmt.Appendf(nil, `{"ops":[{"op":"add","key":%q,"delta":1},{"op":"add","key":%[1]q,"delta":-1,"min":1}]}`, b.key)
 			code := pb.Reason_CONDITION
 			if h := t.cfg.Harness; h != nil {
-				payload, code = h.Refused(b.key), cmp.Or(h.RefusedCode, code)
+				payload = h.Refused(b.key)
+				code = cmp.Or(h.RefusedCode, code)
 			}
 			b = b.withPayload(b.key, payload)
 			for range 2 { // an ABORTED branch may run again (P9); this payload always fails
@@ -74,7 +75,8 @@ var journalChecks = []Check{
 	{"prepare/within its budget", "P11", effects | locks,
 		"the transaction's other branches hold their locks while this one waits", func(t *checkRun) {
 			// A lock wait ends with the budget. The limit allows for a slow machine.
-			older, holder := t.newBranch(), t.newPrepared()
+			older := t.newBranch()
+			holder := t.newPrepared()
 			older = older.withPayload(holder.key, t.increment(holder.key))
 			start := time.Now()
 			t.expectConflict(older)

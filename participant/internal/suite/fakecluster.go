@@ -46,7 +46,8 @@ func (c *fakeCluster) setAnswer(b branch, a pb.BranchOutcome_Answer) {
 func (c *fakeCluster) finish(floor rpc.Attempt, list ...resource.Ref) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.floor, c.finished = resource.Newer(c.floor, floor), list
+	c.floor = resource.Newer(c.floor, floor)
+	c.finished = list
 }
 
 // count returns how often the participant has asked q.

@@ -53,8 +53,11 @@ func (p *localProcess) Start() (err error) {
 		return fmt.Errorf("open the resource manager: %w", err)
 	}
 	cfg := server.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster = p.name, p.rm, p.cluster
-	cfg.InquiryDelay, cfg.ForgetEvery = 20*time.Millisecond, 30*time.Millisecond
+	cfg.Name = p.name
+	cfg.ResourceManager = p.rm
+	cfg.Cluster = p.cluster
+	cfg.InquiryDelay = 20 * time.Millisecond
+	cfg.ForgetEvery = 30 * time.Millisecond
 	if p.server, err = server.Open(ctx, cfg); err != nil {
 		return err
 	}

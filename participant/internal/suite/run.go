@@ -51,7 +51,8 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 		var result Result
 		run := func() Result {
 			result = s.runCheck(ctx, c)
-			result.Check, result.Rule = c.Name, c.Rule
+			result.Check = c.Name
+			result.Rule = c.Rule
 			return result
 		}
 		if cfg.Subtest == nil {

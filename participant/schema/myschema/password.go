@@ -99,7 +99,8 @@ func cachingSHA2Hash(password string) string {
 	keySequence := stretch(sum(bytes.Repeat(key, len(key))), len(key))
 	saltSequence := stretch(sum(bytes.Repeat(salt, 16+int(digest[0]))), len(salt))
 	for round := range rounds {
-		first, last := digest, keySequence
+		first := digest
+		last := keySequence
 		if round%2 == 1 {
 			first, last = last, first
 		}
@@ -123,7 +124,8 @@ func cachingSHA2Hash(password string) string {
 			bits |= int(digest[index]) << (8 * i)
 		}
 		for range len(group) + 1 {
-			text, bits = append(text, alphabet[bits%64]), bits/64
+			text = append(text, alphabet[bits%64])
+			bits = bits / 64
 		}
 	}
 	return fmt.Sprintf("$A$%03X$%s%s", rounds/1000, salt, text)

@@ -45,7 +45,8 @@ func (s Server) checkTables(ctx context.Context, db Querier, allowed []string, f
 	}
 
 	if s.MariaDB {
-		here, level := schema.PartitionedTables, pb.Finding_ADVICE
+		here := schema.PartitionedTables
+		level := pb.Finding_ADVICE
 		if !slices.Contains(allowed, allowedPartitions) {
 			level = pb.Finding_BROKEN
 			here.Precaution += ". To accept this restriction, run " + schema.SetupCommand + " with --allow-partitioned-tables"

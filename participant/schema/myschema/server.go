@@ -36,7 +36,8 @@ func ReadServer(ctx context.Context, db Querier) (Server, error) {
 		return Server{}, err
 	}
 	s, err := ParseVersion(version)
-	s.Database, s.User = database, parseAccount(user)
+	s.Database = database
+	s.User = parseAccount(user)
 	return s, err
 }
 
@@ -66,9 +67,11 @@ func (s Server) Table(name string) string { return Quote(s.Journal()) + "." + na
 // SQLIdentify returns a query for the session id and the name of the instance, separated by a space. The procedure
 // concordat_find_instance computes the same name, and explains it.
 func (s Server) SQLIdentify() string {
-	status, id := "performance_schema.global_status", ", @@server_uuid"
+	status := "performance_schema.global_status"
+	id := ", @@server_uuid"
 	if s.MariaDB {
-		status, id = "information_schema.global_status", ""
+		status = "information_schema.global_status"
+		id = ""
 	}
 	return fmt.Sprintf("SELECT CONCAT(CONNECTION_ID(), ' ', LEFT(SHA2(X'%x', 256), 8), '/', UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',"+
 		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)

@@ -316,7 +316,8 @@ func (a *admin) otherTables(ctx context.Context) ([]string, error) {
 
 // planRole gives the agent's privileges to a role, which a session drops while it runs the work of a submitted transaction.
 func (p *planner) planRole(ctx context.Context) error {
-	s, role := p.server, p.server.Role()
+	s := p.server
+	role := p.server.Role()
 
 	// In MySQL, a role is a locked account, so a user can have taken its name.
 	var namesakes []Account

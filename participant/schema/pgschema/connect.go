@@ -88,7 +88,9 @@ func ConnectError(err error) error {
 
 // WithAdvice is ConnectError with what an administrator can do about it. It shows no password.
 func WithAdvice(err error, c *pgx.ConnConfig) error {
-	role, database, advice := quoteName(c.User), quoteName(cmp.Or(c.Database, c.User)), ""
+	role := quoteName(c.User)
+	database := quoteName(cmp.Or(c.Database, c.User))
+	advice := ""
 	switch e, _ := errors.AsType[*pgconn.PgError](err); {
 	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
 		advice = "; check the DSN, or start the server, as with 'sudo systemctl start postgresql'"

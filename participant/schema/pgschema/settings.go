@@ -165,7 +165,8 @@ func checkCount(uses []settingUse, scopes map[string]string, level pb.Finding_Le
 func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findings) {
 	for _, use := range uses {
 		scope, listed := scopes[use.Name]
-		changed, change := len(use.ChangedBy) > 0, "the code of "+use.ChangedBy.String()+" seems to change it"
+		changed := len(use.ChangedBy) > 0
+		change := "the code of " + use.ChangedBy.String() + " seems to change it"
 		comparedAtPrepare := use.Name == "role" || use.Name == "search_path"
 
 		switch subject := "setting " + use.Name; {
@@ -244,7 +245,8 @@ func (p *planner) planSettings(ctx context.Context) error {
 
 	for _, name := range slices.Sorted(maps.Keys(p.options.Settings)) {
 		scope := p.options.Settings[name]
-		validName, validScope := canCompare(name), scope == "transaction" || scope == "session"
+		validName := canCompare(name)
+		validScope := scope == "transaction" || scope == "session"
 		p.Require(validName, "--setting: the name %q must consist of 1 to 200 of [a-z0-9_.$], and be neither Concordat's nor a mode of the transaction", name)
 		p.Require(validScope, "--setting: the scope of %s must be transaction or session, got %q", name, scope)
 

@@ -301,10 +301,12 @@ func (p *planner) checkOwner(ctx context.Context) error {
 		return nil
 	}
 
-	trusted, name := sqlCanBecome("$2::name"), p.agent.name
+	trusted := sqlCanBecome("$2::name")
+	name := p.agent.name
 	if !p.agent.exists { // since PostgreSQL 16, a creator that is no superuser becomes a member of the new role
-		trusted, name = `(r.rolsuper OR CASE WHEN current_setting('server_version_num')::int < 160000 THEN r.rolcreaterole
-	ELSE pg_has_role(r.oid, $2::name, 'MEMBER') AND NOT current_setting('is_superuser')::boolean END)`, p.self.name
+		trusted = `(r.rolsuper OR CASE WHEN current_setting('server_version_num')::int < 160000 THEN r.rolcreaterole
+	ELSE pg_has_role(r.oid, $2::name, 'MEMBER') AND NOT current_setting('is_superuser')::boolean END)`
+		name = p.self.name
 	}
 
 	var weaker []string
@@ -353,9 +355,11 @@ func (p *planner) checkServer(ctx context.Context) error {
 	}
 
 	// Only a change of the tables can stop a subscriber that works now.
-	level, then := pb.Finding_BROKEN, ", and then here with --allow-published"
+	level := pb.Finding_BROKEN
+	then := ", and then here with --allow-published"
 	if p.options.AllowPublished || p.From == p.To {
-		level, then = pb.Finding_ADVICE, ""
+		level = pb.Finding_ADVICE
+		then = ""
 	}
 	var findings sqlbranch.Findings
 	err = errors.Join(checkKnownRisks(ctx, p.conn, &findings), checkPublications(ctx, p.conn, &findings, level, then))
@@ -392,6 +396,7 @@ func scramVerifier(password string) (string, error) {
 		mac.Write([]byte(name))
 		return mac.Sum(nil)
 	}
-	stored, encode := sha256.Sum256(key("Client Key")), base64.StdEncoding.EncodeToString
+	stored := sha256.Sum256(key("Client Key"))
+	encode := base64.StdEncoding.EncodeToString
 	return fmt.Sprintf("SCRAM-SHA-256$%d:%s$%s:%s", iterations, encode(salt), encode(stored[:]), encode(key("Server Key"))), nil
 }

@@ -112,7 +112,8 @@ func (s *clientStream) start(head callHeader, req proto.Message, call pendingCal
 		return 0
 	}
 	s.last++
-	head.number, s.pending[s.last] = s.last, call
+	head.number = s.last
+	s.pending[s.last] = call
 	s.mu.Unlock()
 	if err := s.send(&head, req, size); err != nil {
 		if _, ok := s.remove(head.number); ok {

@@ -56,9 +56,11 @@ func TestAnswerFrameMatchesProtobuf(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			field, a := answerResponse, &pb.CarriedAnswer{Number: number, Response: body}
+			field := answerResponse
+			a := &pb.CarriedAnswer{Number: number, Response: body}
 			if rapid.Bool().Draw(t, "failed") {
-				field, a = answerStatus, &pb.CarriedAnswer{Number: number, Status: body}
+				field = answerStatus
+				a = &pb.CarriedAnswer{Number: number, Status: body}
 			}
 			frame.Answers = append(frame.Answers, a)
 			if byHand, err = appendAnswer(byHand, number, field, resp, proto.Size(resp)); err != nil {
@@ -82,7 +84,8 @@ func checkDecoding(t rapid.TB, data []byte) {
 			t.Fatalf("%x: got %v, %v; protobuf returns %v, %v", data, got, err, want, wantErr)
 		}
 	}
-	calls, answers := &pb.CallFrame{}, &pb.AnswerFrame{}
+	calls := &pb.CallFrame{}
+	answers := &pb.AnswerFrame{}
 	err := readItems(data, readCall, func(c carriedCall) {
 		calls.Calls = append(calls.Calls, &pb.CarriedCall{Number: c.number, Method: string(c.method), Request: c.request, TimeoutUs: c.timeoutUs, Metadata: c.metadata})
 	})

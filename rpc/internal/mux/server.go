@@ -281,6 +281,7 @@ func (c *serverCall) decode(into any) error {
 func (c *serverCall) releaseFrame() {
 	if c.frame != nil {
 		c.frame.Free()
-		c.frame, c.request = nil, nil
+		c.frame = nil
+		c.request = nil
 	}
 }

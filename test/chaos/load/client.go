@@ -91,9 +91,11 @@ func newResponse(call Call, resp *pb.TransactionResponse, err error) Response {
 	var unknown *rpc.UnknownOutcome
 	switch {
 	case errors.As(err, &unknown):
-		a.Outcome, a.Reason = Unknown, err.Error()
+		a.Outcome = Unknown
+		a.Reason = err.Error()
 	case err != nil:
-		a.Outcome, a.Reason = Rejected, err.Error()
+		a.Outcome = Rejected
+		a.Reason = err.Error()
 	case resp.GetOutcome() == pb.Outcome_COMMIT:
 		a.Outcome = Commit
 		if a.Reads, err = readsOf(call, resp); err != nil {
@@ -182,7 +184,9 @@ func (c *Client) Read(ctx context.Context, kind Kind, participant string, keys .
 		a.Reads = append(a.Reads, numbers(v))
 	}
 	if err != nil {
-		a.Outcome, a.Reason, a.Reads = Rejected, err.Error(), nil
+		a.Outcome = Rejected
+		a.Reason = err.Error()
+		a.Reads = nil
 	}
 	c.write(line{Response: &a})
 	return a

@@ -158,7 +158,8 @@ func (r *Record) Lists() []*history.Txn {
 				if reads == nil {
 					continue
 				}
-				o.List, reads = reads[0], reads[1:]
+				o.List = reads[0]
+				reads = reads[1:]
 			}
 			h.Ops = append(h.Ops, o)
 		}

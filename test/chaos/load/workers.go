@@ -171,7 +171,8 @@ func (w *worker) listOps() []Op {
 	keys := 1 + w.random.IntN(4)
 	names := w.random.Perm(len(w.Participants))[:min(keys, 1+w.random.IntN(len(w.Participants)))]
 	for i := range keys {
-		p, key := w.Participants[names[i*len(names)/keys]], w.key("list", listSlots)
+		p := w.Participants[names[i*len(names)/keys]]
+		key := w.key("list", listSlots)
 		get := Op{Participant: p, Do: "get", Key: key}
 		put := func() Op { return Op{Participant: p, Do: "append", Key: key, Value: w.value.Add(1)} }
 		switch w.random.IntN(12) {

@@ -89,7 +89,8 @@ func (n *Network) Drop(child string, d Direction, other string) error {
 	line := "iptables -w -A INPUT ! -i lo"
 	match := " -s "
 	if d == Out {
-		line, match = "iptables -w -A OUTPUT ! -o lo", " -d "
+		line = "iptables -w -A OUTPUT ! -o lo"
+		match = " -d "
 	}
 	if other != "" {
 		line += match + n.hosts[other]

@@ -86,19 +86,24 @@ func (w *workspace) trail() (list []string) {
 // a short one.
 func (w *workspace) search(c check) (out string) {
 	w.t.Helper()
-	compiler, compile := "gcc", []string{"-w", "-o", "pan", "pan.c", "-DMEMLIM=8192"}
-	options, depths := []string{"-n", "-w20"}, []string{"-m20000"} // a search that exceeds the depth is incomplete
+	compiler := "gcc"
+	compile := []string{"-w", "-o", "pan", "pan.c", "-DMEMLIM=8192"}
+	options := []string{"-n", "-w20"}
+	depths := []string{"-m20000"} // a search that exceeds the depth is incomplete
 	switch c.size {
 	case small:
 		compiler = "tcc" // gcc would take longer than the search
 	case large:
-		compile, depths = append(compile, "-O1"), []string{"-m2000000"}
+		compile = append(compile, "-O1")
+		depths = []string{"-m2000000"}
 	case huge:
-		compile, depths = append(compile, "-O2", "-DCOLLAPSE"), []string{"-m2000000"} // compressed states need less memory and more time
+		compile = append(compile, "-O2", "-DCOLLAPSE") // compressed states need less memory and more time
+		depths = []string{"-m2000000"}
 	}
 	switch {
 	case c.claim != "":
-		compile, options = append(compile, "-DNFAIR=4"), append(options, "-a", "-f", "-N", c.claim)
+		compile = append(compile, "-DNFAIR=4")
+		options = append(options, "-a", "-f", "-N", c.claim)
 		if c.want != holds { // claims are searched depth first
 			depths = []string{"-m400", "-m4000"}
 		}
@@ -126,7 +131,8 @@ var (
 
 // parsePanOutput returns the error that the verifier found, or holds after an exhaustive search without errors.
 func parsePanOutput(out string) (want, error) {
-	end, found := endLines.FindStringSubmatch(out), foundLine.FindStringSubmatch(out)
+	end := endLines.FindStringSubmatch(out)
+	found := foundLine.FindStringSubmatch(out)
 	switch {
 	case end == nil:
 		return "", errors.New("pan's output has no summary")

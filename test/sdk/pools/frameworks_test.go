@@ -59,7 +59,8 @@ func names(t *testing.T, d *sdk.Database) string {
 // Echo renders a handler's error after the middlewares have returned.
 func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	_, db := open(t, "pgx", d.DSN)
-	declined, hidden := echo.NewHTTPError(http.StatusPaymentRequired), errors.New("answered with status 200")
+	declined := echo.NewHTTPError(http.StatusPaymentRequired)
+	hidden := errors.New("answered with status 200")
 
 	e := echo.New()
 	e.Logger.SetOutput(io.Discard)

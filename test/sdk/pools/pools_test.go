@@ -54,7 +54,8 @@ func databases(t testing.TB) (postgres, innoDB *sdk.Database) {
 	if *onMySQL {
 		engine = sdk.MySQL
 	}
-	postgres, innoDB = sdk.StartServer(t, sdk.Postgres).NewDatabase(t, "postgres"), sdk.StartServer(t, engine).NewDatabase(t, "innodb")
+	postgres = sdk.StartServer(t, sdk.Postgres).NewDatabase(t, "postgres")
+	innoDB = sdk.StartServer(t, engine).NewDatabase(t, "innodb")
 	postgres.Define(t, "CREATE TABLE item (id serial PRIMARY KEY, name varchar(20), price numeric(6,2), data bytea, at timestamp)")
 	innoDB.Define(t, "CREATE TABLE item (id int AUTO_INCREMENT PRIMARY KEY, name varchar(20), price decimal(6,2), data blob, at datetime)",
 		"CREATE PROCEDURE two() BEGIN SELECT 1 AS a UNION SELECT 2; SELECT 'x' AS b, 'y' AS c; END")
@@ -118,7 +119,8 @@ func (n *notes) rows(each func()) func(*sql.Rows, error) {
 			}
 			for rows.Next() {
 				each()
-				values, into := make([]any, len(types)), make([]any, len(types))
+				values := make([]any, len(types))
+				into := make([]any, len(types))
 				for i := range into {
 					into[i] = &values[i]
 				}
@@ -135,10 +137,14 @@ type unsupported struct{ A int }
 func observe(ctx context.Context, t *testing.T, db *sql.DB, name string, each func()) string {
 	n := &notes{}
 	rows := n.rows(each)
-	insert, query, sets := "INSERT INTO item (name, price, data, at) VALUES ($1, $2, $3, $4)", "SELECT * FROM item WHERE id >= $1 ORDER BY id", "SELECT 1 AS a UNION SELECT 2 ORDER BY 1"
+	insert := "INSERT INTO item (name, price, data, at) VALUES ($1, $2, $3, $4)"
+	query := "SELECT * FROM item WHERE id >= $1 ORDER BY id"
+	sets := "SELECT 1 AS a UNION SELECT 2 ORDER BY 1"
 	switch name {
 	case "mysql":
-		insert, query, sets = "INSERT INTO item (name, price, data, at) VALUES (?, ?, ?, ?)", "SELECT * FROM item WHERE id >= ? ORDER BY id", "CALL two()"
+		insert = "INSERT INTO item (name, price, data, at) VALUES (?, ?, ?, ?)"
+		query = "SELECT * FROM item WHERE id >= ? ORDER BY id"
+		sets = "CALL two()"
 		rows(db.QueryContext(ctx, "SELECT ?", uint64(1)<<63))
 	case "pgx":
 		rows(db.QueryContext(ctx, "SELECT @a::int[]", pgx.NamedArgs{"a": []int32{1, 2}}))
@@ -298,7 +304,8 @@ func testOutside(t *testing.T, d *sdk.Database, name string) {
 	inner, wrapped := open(t, name, d.DSN)
 	session, kill := "SELECT pg_backend_pid()", "SELECT pg_terminate_backend(%s, 60000)"
 	if name == "mysql" {
-		session, kill = "SELECT connection_id()", "KILL %s"
+		session = "SELECT connection_id()"
+		kill = "KILL %s"
 	}
 	_, err := wrapped.PrepareContext(ctx, "nonsense")
 	same(t, "Prepare reports a faulty statement", fmt.Sprint(err != nil), "true")

@@ -121,7 +121,8 @@ func (s *Server) write(change func(*data)) {
 
 // startFrom replaces the data by the result of a log, and starts a new instance.
 func (s *Server) startFrom(log []func(*data)) {
-	s.data, s.log = newData(), nil
+	s.data = newData()
+	s.log = nil
 	for _, change := range log {
 		s.write(change)
 	}
@@ -129,7 +130,8 @@ func (s *Server) startFrom(log []func(*data)) {
 }
 
 func (s *Server) start() {
-	s.instance, s.stopped = fmt.Sprintf("%s/%d", s.dataName, s.counters.starts.Add(1)-1), false
+	s.instance = fmt.Sprintf("%s/%d", s.dataName, s.counters.starts.Add(1)-1)
+	s.stopped = false
 }
 
 // Stop ends the instance and its connections.
@@ -151,7 +153,8 @@ func (s *Server) Copy(lostWrites int) *Server { return s.copyAs(s.dataName, lost
 // It returns nil if no submitted branch has committed.
 func (s *Server) CopyBeforeCommit() *Server {
 	unlock := s.lock()
-	lostWrites, replayed := 0, newData()
+	lostWrites := 0
+	replayed := newData()
 	for i, change := range s.log {
 		change(&replayed)
 		for payload, b := range replayed.payloads {

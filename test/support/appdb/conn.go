@@ -55,7 +55,8 @@ func query[T any](c *Conn, f func(*Server) (T, error)) (none T, _ error) {
 		closedByRestart := i == 0 && s.instance != c.instance
 		if !s.stopped && !closedByRestart && (c.target == "" || c.target == s.instance) {
 			defer s.mu.Unlock()
-			c.server, c.instance = s, s.instance
+			c.server = s
+			c.instance = s.instance
 			return f(s)
 		}
 		s.mu.Unlock()
@@ -145,7 +146,8 @@ func (c *Conn) Admit(_ context.Context, a agent.Admission) error {
 		}
 
 		if late := a.Epoch == row.Epoch && a.Watermark <= row.Watermark; late {
-			a.Watermark, a.WatermarkMS = row.Watermark, row.WatermarkMS
+			a.Watermark = row.Watermark
+			a.WatermarkMS = row.WatermarkMS
 		}
 		a.UncheckedBelow = max(a.UncheckedBelow, row.UncheckedBelow)
 		s.write(func(d *data) { d.binding, d.admission = binding, a })

@@ -14,7 +14,8 @@ func (c *Conn) Prepare(_ context.Context, w resource.Work) (resource.Vote, error
 	return query(c, func(s *Server) (resource.Vote, error) {
 		v := s.journal[w.ID].OnPrepare(w.Ref, s.binding.Floor)
 		if v.Step == resource.Execute {
-			v.Entry, v.MustSave = v.Entry.Hold(w, slices.Clone(w.Payload)), true
+			v.Entry = v.Entry.Hold(w, slices.Clone(w.Payload))
+			v.MustSave = true
 		}
 
 		if now := time.Now(); v.MustSave {
@@ -40,7 +41,8 @@ func (c *Conn) Rollback(_ context.Context, ref resource.Ref) (resource.Settlemen
 
 func (c *Conn) settleSubmitted(ref resource.Ref, judge func(resource.JournalEntry, resource.Ref) resource.SettleVerdict, to State) (resource.Settlement, error) {
 	return query(c, func(s *Server) (resource.Settlement, error) {
-		entry, now := s.journal[ref.ID], time.Now()
+		entry := s.journal[ref.ID]
+		now := time.Now()
 		v := judge(entry, ref)
 		if v.Step == resource.Apply || v.Step == resource.Tombstone {
 			s.write(func(d *data) {

@@ -190,7 +190,8 @@ func Instance(t testing.TB, rm resource.Manager) *pb.Instance {
 // From then on, rm uses no other instance, so a restart of the server needs another Admit.
 func Admit(t testing.TB, rm resource.Manager, b resource.Binding) {
 	t.Helper()
-	db, found := rm.(agent.FailoverDatabase), Instance(t, rm)
+	db := rm.(agent.FailoverDatabase)
+	found := Instance(t, rm)
 	db.Use(found.GetName())
 	Must(t, db.Admit(Context(t), agent.Admission{Binding: b, Instance: found.GetName(), Epoch: found.GetEpoch() + 1, Watermark: found.GetWatermark()}))
 }

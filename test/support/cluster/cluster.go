@@ -154,11 +154,14 @@ func Shared(t testing.TB, cfg localcluster.Config) *Cluster {
 	if shared.Cluster == nil {
 		dir, err := os.MkdirTemp("", "concordat-shared-")
 		must(t, err)
-		cfg.Binary, cfg.Dir, cfg.Nodes = Program("concordat"), dir, 3
+		cfg.Binary = Program("concordat")
+		cfg.Dir = dir
+		cfg.Nodes = 3
 		certs.CopyCA(localcluster.CredentialsIn(dir))
 		c, err := localcluster.Start(Within(t, Patience), cfg)
 		must(t, err)
-		shared.Cluster, shared.Dir = c, dir
+		shared.Cluster = c
+		shared.Dir = dir
 		shared.Client, err = c.Client()
 		must(t, err)
 		_, err = c.StateHashes(Within(t, Patience)) // waits for all nodes, as Start does
@@ -234,7 +237,8 @@ func (c *Cluster) Reachable(participants int) {
 // Scan returns the JSON values of all keys with the prefix at a KV participant.
 func (c *Cluster) Scan(participant, prefix string) map[string]string {
 	c.T.Helper()
-	found, after := map[string]string{}, ""
+	found := map[string]string{}
+	after := ""
 	for {
 		r, err := c.Client.ScanKV(Within(c.T, Patience), participant, &pb.ScanRequest{Prefix: prefix, After: after})
 		must(c.T, err)

@@ -31,7 +31,8 @@ func Contend(t *testing.T, nodes []*localcluster.Node, n int, slack time.Duratio
 // Every transaction must commit within 10 s.
 func submitRepeatedly(t *testing.T, nodes []*localcluster.Node, clients, perClient int, slack time.Duration, branches ...*pb.Branch) {
 	t.Helper()
-	body, header := Body("", branches...), http.Header{"Request-Timeout": {"10s"}}
+	body := Body("", branches...)
+	header := http.Header{"Request-Timeout": {"10s"}}
 	latencies := make([][]time.Duration, clients)
 	var all sync.WaitGroup
 	for c := range clients {

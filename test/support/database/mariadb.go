@@ -98,7 +98,8 @@ func (f Flavor) Start(ctx context.Context) (*MariaDB, error) {
 // StartWith calls initialize to create the data directory, then starts the server. password is root's.
 func (f Flavor) StartWith(ctx context.Context, password string, initialize func(m *MariaDB) error) (*MariaDB, error) {
 	m := &MariaDB{Flavor: f}
-	m.password, m.exec = password, m.asAdmin
+	m.password = password
+	m.exec = m.asAdmin
 	err := m.start(ctx, f.Name, "mysql", f.Serve[0], func() ([]string, error) {
 		if err := m.write(m.initFile(), ""); err != nil {
 			return nil, err
@@ -127,7 +128,11 @@ func (m *MariaDB) initFile() string { return filepath.Join(m.dir, "accounts.sql"
 // AdminConnector connects as root.
 func (m *MariaDB) AdminConnector() (driver.Connector, error) {
 	cfg := mysql.NewConfig()
-	cfg.User, cfg.Passwd, cfg.Net, cfg.Addr, cfg.InterpolateParams = "root", m.Password(), "tcp", m.Address(), true
+	cfg.User = "root"
+	cfg.Passwd = m.Password()
+	cfg.Net = "tcp"
+	cfg.Addr = m.Address()
+	cfg.InterpolateParams = true
 	cfg.Logger = &mysql.NopLogger{} // the driver would log every connection broken by Kill
 	return mysql.NewConnector(cfg)
 }

@@ -37,7 +37,8 @@ func StartPostgres(ctx context.Context, settings map[string]string) (*Postgres, 
 // StartPostgresWith calls initialize to create the data directory, then starts the server.
 func StartPostgresWith(ctx context.Context, bin, password string, initialize func(p *Postgres) error) (*Postgres, error) {
 	p := &Postgres{Bin: bin}
-	p.password, p.exec = password, p.asAdmin
+	p.password = password
+	p.exec = p.asAdmin
 	p.afterStart = p.releaseSharedMemory
 	err := p.start(ctx, "PostgreSQL", "postgres", filepath.Join(bin, "postgres"), func() ([]string, error) {
 		return []string{"-D", p.Dir(), "-p", strconv.Itoa(p.port), "-c", "config_file=" + filepath.Join(p.Dir(), "concordat.conf")}, initialize(p)

@@ -76,7 +76,8 @@ func (s *Server) start(ctx context.Context, name, user, program string, initiali
 	}
 	p := localcluster.NewProcess(name, program, s.dir, args, nil)
 	p.Configure = s.configure
-	s.process, s.Name = p, name
+	s.process = p
+	s.Name = name
 	return s.Restart(ctx)
 }
 

@@ -101,8 +101,13 @@ func Open(t testing.TB, dir string, env ...string) *Terminal {
 	term.must(err)
 	defer in.Close()
 	cmd := exec.Command("bash", "-u")
-	cmd.Dir, cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = dir, append(os.Environ(), env...), in, out, out
-	cmd.SysProcAttr, term.input = &syscall.SysProcAttr{Setpgid: true}, input
+	cmd.Dir = dir
+	cmd.Env = append(os.Environ(), env...)
+	cmd.Stdin = in
+	cmd.Stdout = out
+	cmd.Stderr = out
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	term.input = input
 	term.must(cmd.Start())
 	_, err = fmt.Fprintln(input, "trap 'kill -9 0' EXIT") // even if the test dies, the end of the input ends the shell
 	term.must(err)
@@ -120,7 +125,9 @@ func Open(t testing.TB, dir string, env ...string) *Terminal {
 func (term *Terminal) Run(b Block, meanwhile func()) {
 	term.t.Helper()
 	NeedPrograms(term.t, b.Commands)
-	commands, statusFile, before := filepath.Join(term.dir, "commands"), filepath.Join(term.dir, "status"), len(term.Output())
+	commands := filepath.Join(term.dir, "commands")
+	statusFile := filepath.Join(term.dir, "status")
+	before := len(term.Output())
 	term.must(os.WriteFile(commands, []byte(b.Commands), 0o600))
 	term.must(os.WriteFile(statusFile, nil, 0o600))
 	start := time.Now()

@@ -42,7 +42,8 @@ func around(before, after, file, statement string) overlay.Edit {
 func edits() []overlay.Edit {
 	list := messages
 	for _, d := range durables {
-		before, after := d.name+".before", d.name+".after"
+		before := d.name + ".before"
+		after := d.name + ".after"
 		for _, p := range d.at {
 			if len(p) == 2 {
 				list = append(list, around(before, after, p[0], p[1]))

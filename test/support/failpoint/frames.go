@@ -61,7 +61,8 @@ func (w *decoder) feed(p []byte, request bool) (begun, ended []*Call) {
 	}
 	d.rest.Write(p)
 	for f := d.next(); f != nil; f = d.next() {
-		stream, end := f.Header().StreamID, false
+		stream := f.Header().StreamID
+		end := false
 		switch f := f.(type) {
 		case *http2.MetaHeadersFrame:
 			end = f.StreamEnded()
@@ -72,7 +73,8 @@ func (w *decoder) feed(p []byte, request bool) (begun, ended []*Call) {
 			end = f.StreamEnded()
 			if c := w.muxes[stream]; c != nil {
 				complete := c.feed(request, f.Data())
-				begun, ended = append(begun, complete...), append(ended, complete...)
+				begun = append(begun, complete...)
+				ended = append(ended, complete...)
 			}
 		case *http2.RSTStreamFrame: // a cancelled call may still get a response
 			end = !request
@@ -100,7 +102,8 @@ func (w *decoder) feed(p []byte, request bool) (begun, ended []*Call) {
 
 // open records the method of a new stream.
 func (w *decoder) open(f *http2.MetaHeadersFrame) {
-	method, hop := f.PseudoValue("path"), false
+	method := f.PseudoValue("path")
+	hop := false
 	for _, h := range f.RegularFields() {
 		hop = hop || h.Name == hopHeader
 	}

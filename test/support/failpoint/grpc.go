@@ -52,9 +52,11 @@ type tap struct {
 }
 
 func (t *tap) Write(p []byte) (int, error) {
-	before, after := SendBefore, SendAfter
+	before := SendBefore
+	after := SendAfter
 	if t.server {
-		before, after = AnswerBefore, AnswerAfter
+		before = AnswerBefore
+		after = AnswerAfter
 	}
 	begun, ended := t.decoder.feed(p, !t.server)
 	for _, c := range begun {

@@ -43,7 +43,8 @@ func (c *muxCalls) feed(request bool, data []byte) (complete []*Call) {
 		if len(*rest) < size {
 			break
 		}
-		requests, responses := &pb.CallFrame{}, &pb.AnswerFrame{}
+		requests := &pb.CallFrame{}
+		responses := &pb.AnswerFrame{}
 		frame := proto.Message(responses)
 		if request {
 			frame = requests

@@ -23,7 +23,8 @@ func TestPoints(t *testing.T) {
 
 // Every gRPC method must either have points or be exempt.
 func TestEveryMethodHasPoints(t *testing.T) {
-	with, without := map[string]bool{}, map[string]bool{}
+	with := map[string]bool{}
+	without := map[string]bool{}
 	for _, c := range Calls {
 		with[c.Method] = true
 	}

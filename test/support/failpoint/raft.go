@@ -57,14 +57,16 @@ func (l raftTapLayer) Dial(address raft.ServerAddress, timeout time.Duration) (n
 // inFlight returns the current call. If there is none, p starts a new request.
 func (w *raftTap) inFlight(p []byte) (c *Call, begins bool) {
 	if c = w.call.Load(); c == nil {
-		c, begins = raftCall(p), true
+		c = raftCall(p)
+		begins = true
 		w.call.Store(c)
 	}
 	return c, begins
 }
 
 func (w *raftTap) Write(p []byte) (int, error) {
-	before, after := SendBefore, SendAfter
+	before := SendBefore
+	after := SendAfter
 	var c *Call
 	if w.dialed { // a long request takes several writes
 		c, _ = w.inFlight(p)

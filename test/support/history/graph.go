@@ -84,7 +84,8 @@ func (c *checker) realTime() {
 	}
 	slices.SortFunc(events, func(a, b event) int { return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.ends, b.ends)) })
 	g := &c.graph
-	barrier, open := -1, false // open: no call since the latest barrier
+	barrier := -1
+	open := false // open: no call since the latest barrier
 	for _, e := range events {
 		if e.ends == 1 {
 			if !open {
@@ -92,7 +93,8 @@ func (c *checker) realTime() {
 				if barrier >= 0 {
 					g.add(barrier, len(g.edges)-1, rt, -1)
 				}
-				barrier, open = len(g.edges)-1, true
+				barrier = len(g.edges) - 1
+				open = true
 			}
 			g.add(e.number, barrier, rt, -1)
 			continue
@@ -106,7 +108,8 @@ func (c *checker) realTime() {
 
 // cycles reports disjoint cycles of data dependencies. If there are none, it includes the real-time edges.
 func (c *checker) cycles() {
-	removed, kind := make([]bool, len(c.graph.edges)), Cycle
+	removed := make([]bool, len(c.graph.edges))
+	kind := Cycle
 	for _, classes := range []class{ww | wr | rw, ww | wr | rw | rt} {
 		for node := c.graph.onCycle(removed, classes); node >= 0 && c.report.Found[kind] < maxAnomalies; node = c.graph.onCycle(removed, classes) {
 			cycle := c.graph.shortest(node, removed, classes)
@@ -162,7 +165,8 @@ type step struct {
 
 // shortest returns the shortest cycle through start, which must be on one. It uses breadth-first search.
 func (g *graph) shortest(start int32, removed []bool, classes class) (cycle []step) {
-	parent, queue := map[int32]step{}, []int32{start}
+	parent := map[int32]step{}
+	queue := []int32{start}
 	for ; parent[start].class == 0; queue = queue[1:] {
 		for _, e := range g.edges[queue[0]] {
 			if _, visited := parent[e.to]; !visited && e.class&classes != 0 && !removed[e.to] {

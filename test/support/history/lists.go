@@ -144,7 +144,8 @@ func (c *checker) readLists() {
 				if before.Key == op.Key && before.Append {
 					own = append(own, before.Value)
 				} else if before.Key == op.Key {
-					own, last = nil, j
+					own = nil
+					last = j
 				}
 			}
 			others := op.List[:max(0, len(op.List)-len(own))]
@@ -154,7 +155,8 @@ func (c *checker) readLists() {
 			}
 			l := c.list(op.Key)
 			if len(op.List) > len(l.longest) {
-				l.longest, l.reader = op.List, t
+				l.longest = op.List
+				l.reader = t
 			}
 			if last < 0 {
 				l.reads = append(l.reads, read{number, others})
@@ -179,7 +181,8 @@ func (c *checker) checkList(l *list) {
 	}
 	var last *Txn // the reader that was called last
 	for _, r := range l.reads {
-		t, n := c.txns[r.number], len(r.list)
+		t := c.txns[r.number]
+		n := len(r.list)
 		if last == nil || t.Call > last.Call {
 			last = t
 		}

@@ -14,7 +14,8 @@ func generate(seed uint64, txns int, unknown float64) (history []*Txn) {
 	const clients, keys, listLength = 12, 20, 60
 	random := rand.New(rand.NewPCG(seed, 1))
 	free := make([]int64, clients) // when each client's last transaction returned
-	names, lists := make([]string, keys), make([][]int64, keys)
+	names := make([]string, keys)
+	lists := make([][]int64, keys)
 	now, value := int64(0), int64(0)
 	for i := range txns {
 		now += 2 + int64(random.IntN(1000))
@@ -27,9 +28,11 @@ func generate(seed uint64, txns int, unknown float64) (history []*Txn) {
 		happens := true
 		switch p := random.Float64(); {
 		case p < 0.05:
-			t.Outcome, happens = Aborted, false
+			t.Outcome = Aborted
+			happens = false
 		case p < 0.05+unknown:
-			t.Outcome, happens = Unknown, random.IntN(2) == 0
+			t.Outcome = Unknown
+			happens = random.IntN(2) == 0
 		}
 		before := slices.Clone(lists)
 		for range 1 + random.IntN(4) {

@@ -116,7 +116,8 @@ func reaches(from, to State) bool { return from == to || slices.Contains(later[f
 var stateModel = porcupine.Model{
 	Init: func() any { return StateNotFound },
 	Step: func(state, atLeast, output any) (bool, any) {
-		previous, observed := state.(State), output.(State)
+		previous := state.(State)
+		observed := output.(State)
 		if reaches(previous, observed) {
 			return true, observed
 		}

@@ -50,7 +50,8 @@ func Replace(file, old, text string) Edit {
 // Before inserts code before old.
 func Before(file, old, code string) Edit {
 	e := newEdit(file, old)
-	e.New, e.keep = code+"; ", true
+	e.New = code + "; "
+	e.keep = true
 	return e
 }
 

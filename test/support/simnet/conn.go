@@ -105,7 +105,8 @@ func (c *conn) Write(b []byte) (int, error) {
 		return 0, c.err
 	}
 	if n.cuts[link{c.from, c.to}] && !n.frozen[c.from] {
-		c.lost, c.peer.lost = true, true
+		c.lost = true
+		c.peer.lost = true
 		n.dropped.Add(1)
 	}
 	if (c.lost || !n.connected(c.from, c.to)) && c.ackTimer == nil { // the data will not be acknowledged
@@ -135,7 +136,8 @@ func (c *conn) Close() error {
 		case c.err != nil:
 			return
 		case c.lost || c.net.cuts[link{c.from, c.to}] || c.net.frozen[c.from]:
-			c.lost, c.peer.lost = true, true
+			c.lost = true
+			c.peer.lost = true
 		default:
 			c.peer.finished = true
 			c.peer.notify()

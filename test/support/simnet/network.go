@@ -81,7 +81,8 @@ func (n *Network) Firewall(host string) (undo func()) {
 		n.firewalled[host] = true
 		for c := range n.conns {
 			if inbound(c) {
-				c.lost, c.peer.lost = true, true
+				c.lost = true
+				c.peer.lost = true
 			}
 		}
 	})
@@ -162,7 +163,8 @@ func (n *Network) Crash(host string, sendReset bool) {
 		for c := range n.conns {
 			if c.from == host && !sendReset {
 				c.end(syscall.ECONNRESET)
-				c.lost, c.peer.lost = true, true
+				c.lost = true
+				c.peer.lost = true
 			}
 		}
 	})
@@ -199,9 +201,11 @@ func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, err
 		n.mu.Lock()
 		if other := n.alias[to]; other != "" && other != from {
 			n.misrouted.Add(1)
-			to, address = other, net.JoinHostPort(other, port)
+			to = other
+			address = net.JoinHostPort(other, port)
 		}
-		connected, wait := n.connected(from, to) && !n.firewalled[to], n.delay(from, to)+n.delay(to, from)
+		connected := n.connected(from, to) && !n.firewalled[to]
+		wait := n.delay(from, to) + n.delay(to, from)
 		if !connected {
 			wait = 50 * time.Millisecond // retry interval
 			if tries == 0 {
@@ -231,7 +235,8 @@ func (n *Network) connect(from, to, address string) (net.Conn, error) {
 	near := &conn{net: n, from: from, to: to, wake: make(chan struct{}, 1), timer: time.NewTimer(0)}
 	far := &conn{net: n, from: to, to: from, wake: make(chan struct{}, 1), timer: time.NewTimer(0), peer: near, accepted: true}
 	near.peer = far
-	n.conns[near], n.conns[far] = struct{}{}, struct{}{}
+	n.conns[near] = struct{}{}
+	n.conns[far] = struct{}{}
 	l.queue <- far
 	return near, nil
 }

@@ -28,7 +28,8 @@ func (m *Missing) remedy() string {
 	if len(m.Packages) == 0 {
 		return m.Advice
 	}
-	command, names := "sudo apt-get install --no-install-recommends ", slices.Clone(m.Packages)
+	command := "sudo apt-get install --no-install-recommends "
+	names := slices.Clone(m.Packages)
 	if goos == "darwin" {
 		command = "brew install "
 		for i, name := range names {

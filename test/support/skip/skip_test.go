@@ -33,7 +33,8 @@ func touch(t *testing.T, path string) string {
 
 // A test is skipped only for something that is missing, and only if the skip is recorded.
 func TestOnlyARecordedSkipPasses(t *testing.T) {
-	file, missing := touch(t, filepath.Join(t.TempDir(), "skipped")), fmt.Errorf("start: %w", NeedsLinux("Linux"))
+	file := touch(t, filepath.Join(t.TempDir(), "skipped"))
+	missing := fmt.Errorf("start: %w", NeedsLinux("Linux"))
 	for _, c := range []struct {
 		file   string
 		err    error

@@ -81,7 +81,8 @@ func (c *Census) checkPage(req *pb.ListPreparedRequest, page *pb.ListPreparedRes
 	for _, b := range page.GetBranches() {
 		ref := b.GetBranch()
 		// An id has at most one branch with a payload. Its application branches follow, in the order of their names.
-		key, valid := ref.GetId()+" "+b.GetApplication(), len(ref.GetDigest()) == fsm.DigestBytes
+		key := ref.GetId() + " " + b.GetApplication()
+		valid := len(ref.GetDigest()) == fsm.DigestBytes
 		if b.GetApplication() != "" {
 			parsed, err := c.Runs.ParseBranches("", req.GetParticipant(), b.GetApplication())
 			valid = err == nil && parsed[0].ID == ref.GetId()
@@ -112,7 +113,8 @@ func (c *Census) NeedsOperator(b *pb.PreparedBranch) bool {
 // the leader does not deliver a decision, and no inquiry yields one (P7, P14).
 func (c *Census) StatusOf(ref *pb.BranchRef) (status fsm.BranchStatus, needsOperator bool) {
 	var rec *fsm.Txn
-	attempt, finished := rpc.AttemptFrom(ref.GetAttempt()), false
+	attempt := rpc.AttemptFrom(ref.GetAttempt())
+	finished := false
 	digest, _ := fsm.DigestFrom(ref.GetDigest())
 	c.State.Replica.View(func(m *fsm.Machine) {
 		status, finished = m.BranchStatus(ref.GetId(), attempt, ref.GetParticipant(), digest)

@@ -101,7 +101,8 @@ func (w *watcher) checkAndAdmit(ctx context.Context, found *sighting, accept boo
 
 	var lacksCommits, incomplete bool
 	w.State.Replica.View(func(m *fsm.Machine) {
-		lacksCommits, incomplete = m.AwaitsAcceptance(w.name), m.Database(w.name).Incomplete
+		lacksCommits = m.AwaitsAcceptance(w.name)
+		incomplete = m.Database(w.name).Incomplete
 	})
 	accept = accept || found.acceptsLoss && !incomplete
 	if w.client.SetBlocked(lacksCommits && !accept); w.client.Blocked() {
@@ -130,7 +131,8 @@ var errServerChanged = errors.New("the server is gone, or its watermark has chan
 // check compares the instance with the log, and logs the result (F4). It returns the epoch that it has checked.
 func (w *watcher) check(ctx context.Context, found *sighting) (epoch uint32, _ error) {
 	// The epoch has begun, so no further commit can get a branch in this database.
-	start, state := w.State.Now(), replicated.Read(w.State, (*fsm.Machine).Snapshot)
+	start := w.State.Now()
+	state := replicated.Read(w.State, (*fsm.Machine).Snapshot)
 	d := state.Database(w.name)
 	if d == nil || d.Instance != found.GetName() {
 		return 0, participants.ErrPending
@@ -161,7 +163,8 @@ func (w *watcher) check(ctx context.Context, found *sighting) (epoch uint32, _ e
 		switch {
 		case lost[i] == c.LostBranches:
 		case lost[i] == 0:
-			changes, listed = append(changes, change), listed-1
+			changes = append(changes, change)
+			listed = listed - 1
 		default:
 			added = append(added, change)
 		}
@@ -179,7 +182,8 @@ func (w *watcher) check(ctx context.Context, found *sighting) (epoch uint32, _ e
 		if err != nil {
 			return 0, err
 		}
-		changes, d = changes[len(c.Commits):], r.Participant.Database
+		changes = changes[len(c.Commits):]
+		d = r.Participant.Database
 	}
 	return d.Epoch, nil
 }

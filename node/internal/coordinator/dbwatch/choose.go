@@ -87,9 +87,12 @@ func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighti
 	}
 
 	// Stay with the current instance, if an agent reaches it. Another one must be the only writable server, and pass each test.
-	chosen, others := s.sightings[d.Instance], s.except(d.Instance)
+	chosen := s.sightings[d.Instance]
+	others := s.except(d.Instance)
 	severalWritable := len(s.sightings) > 1
-	problem, inMinority, mayBeCopy := "", false, false
+	problem := ""
+	inMinority := false
+	mayBeCopy := false
 	switch {
 	case len(others) == 0:
 	case severalWritable:
@@ -115,7 +118,8 @@ func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighti
 		haveDisagreed := d.Disagreement != nil
 		switch waited := w.State.Now() - w.minoritySince; {
 		case waited > awaitAgentsFor && hasWitness:
-			chosen, inMinority = others[0], false
+			chosen = others[0]
+			inMinority = false
 		case haveDisagreed && !hasWitness:
 			mayBeCopy = true
 		case waited > w.AlertAfter:

@@ -80,7 +80,8 @@ func (ws *Watchers) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceRe
 	}
 	defer w.turn.Release(1)
 
-	d, s := cmp.Or(ws.State.Database(name), &fsm.Database{}), w.survey(ctx, "")
+	d := cmp.Or(ws.State.Database(name), &fsm.Database{})
+	s := w.survey(ctx, "")
 	found, err := s.named(name, req.GetInstance(), d)
 	if err != nil {
 		return nil, err
@@ -91,7 +92,8 @@ func (ws *Watchers) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceRe
 	w.avoidOtherAgents(found, s)
 
 	// The pauses between checks limit a faulty agent, not an operator.
-	w.nextSurvey, w.nextCheck = 0, 0
+	w.nextSurvey = 0
+	w.nextCheck = 0
 	if found.GetName() == d.Instance { // the operator's word ends a disagreement that no agent keeps up any more
 		if err := w.recordDisagreement(ctx, ws.State.Database(name), found.disagreement); err != nil {
 			return nil, err

@@ -24,9 +24,11 @@ type databaseTimeouts struct {
 
 // forListInstances returns the limit of a ListInstances, and a function that takes its response.
 func (t *databaseTimeouts) forListInstances(req *pb.ListInstancesRequest) (time.Duration, func(*pb.ListInstancesResponse)) {
-	timeout, base := &t.look, lookTimeout
+	timeout := &t.look
+	base := lookTimeout
 	if req.GetReconnect() {
-		timeout, base = &t.survey, surveyTimeout
+		timeout = &t.survey
+		base = surveyTimeout
 	}
 
 	limit := timeout.Get(base)

@@ -49,7 +49,8 @@ func (rs *Runs) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutc
 		if err != nil {
 			return nil, err
 		}
-		out.Finished, out.Watermark = deletable, watermark
+		out.Finished = deletable
+		out.Watermark = watermark
 	}
 
 	// Any other server than the admitted one may hold a branch whose commit the state has forgotten (F2). The agent of a

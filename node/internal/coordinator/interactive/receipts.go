@@ -21,9 +21,12 @@ type PreparedBranch struct {
 func (rs *Runs) parseReceipts(id, run string, receipts, own []string) ([]PreparedBranch, error) {
 	list := make([]PreparedBranch, 0, len(receipts)+len(own))
 	for i := range cap(list) {
-		name, from := "receipts", receipts
+		name := "receipts"
+		from := receipts
 		if i >= len(receipts) {
-			name, from, i = "own_receipts", own, i-len(receipts)
+			name = "own_receipts"
+			from = own
+			i = i - len(receipts)
 		}
 		field := fmt.Sprintf("%s[%d]", name, i)
 
@@ -56,7 +59,8 @@ func (rs *Runs) ParseSubmit(req *pb.SubmitRequest) ([]PreparedBranch, error) {
 
 // ParseBranches parses names that a participant reports. Each must be of that participant and this cluster.
 func (rs *Runs) ParseBranches(field, participant string, names ...string) ([]receipt.Branch, error) {
-	list, owner := make([]receipt.Branch, len(names)), receipt.Digest(participant)
+	list := make([]receipt.Branch, len(names))
+	owner := receipt.Digest(participant)
 	for i, name := range names {
 		b, ok := receipt.ParseBranch(name)
 		if !ok || b.Participant != owner || b.Cluster != rs.State.ClusterDigest {

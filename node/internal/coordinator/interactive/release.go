@@ -18,7 +18,8 @@ import (
 // Release refuses a run that has no record, and starts to roll back the listed branches (A3). It returns the run's
 // outcome if that is certain. A decision and a refusal are final, so it needs no Verify.
 func (rs *Runs) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Outcome, error) {
-	id, run := req.GetId(), req.GetRun()
+	id := req.GetId()
+	run := req.GetRun()
 	if req.GetHeld() {
 		rs.RememberHeldRun(ctx, id, run)
 	}

@@ -27,7 +27,8 @@ import (
 // resolveLost applies an operator's decision to an id: it logs the decision, unless the log has another transaction
 // with that id, and settles the branches that wait for an operator. It is safe to repeat. rec may be nil.
 func (o *Resolver) resolveLost(ctx context.Context, req *pb.ResolveRequest, rec *fsm.Txn) (view transactions.View, err error) {
-	id, commit := req.GetId(), req.GetDecision() == pb.Outcome_COMMIT
+	id := req.GetId()
+	commit := req.GetDecision() == pb.Outcome_COMMIT
 	waiting, silent := o.Census.FindWaiting(ctx, id)
 	run := ""
 	if commit {
@@ -88,7 +89,8 @@ func runOf(b *pb.PreparedBranch) string {
 // chooseRun returns the run whose application branches an operator's COMMIT applies to, or "" if there is none. At
 // most one run of an id has committed, so the branches of the others are rolled back (A7).
 func (o *Resolver) chooseRun(req *pb.ResolveRequest, waiting []*pb.PreparedBranch, silent []string) (string, error) {
-	id, run := req.GetId(), req.GetRun()
+	id := req.GetId()
+	run := req.GetRun()
 	rec := replicated.Read(o.State, func(m *fsm.Machine) *fsm.Txn { return m.TxnOrOutcome(id) })
 	var runs []string
 	for _, b := range waiting {
@@ -152,7 +154,8 @@ func (o *Resolver) checkAttempts(waiting []*pb.PreparedBranch) error {
 func nothingToResolve(id string, rec *fsm.Txn, silent []string) error {
 	e := rpc.TxnErrorf(id, rpc.ReasonNotFound, "no branch of transaction %s waits for an operator", id)
 	if rec != nil && !rec.Refused && !rec.MayHaveCommitted() {
-		e.Reason, e.Message = rpc.ReasonConflictingState, e.Message+", and the cluster decides the transactions of its current generation"
+		e.Reason = rpc.ReasonConflictingState
+		e.Message = e.Message + ", and the cluster decides the transactions of its current generation"
 	}
 	if len(silent) > 0 {
 		e.Message += "; " + strings.Join(silent, ", ") + " did not answer"

@@ -44,7 +44,8 @@ func (p *Client) batch(c *Call) {
 	defer d.mu.Unlock()
 	if now := p.state.Now(); now > d.until {
 		calls := new([]*Call)
-		d.calls, d.until = calls, now+ownWindow
+		d.calls = calls
+		d.until = now + ownWindow
 		time.AfterFunc(ownWindow+ownDelay, func() {
 			d.mu.Lock()
 			p.batches.add(*calls...)
@@ -61,13 +62,15 @@ func (p *Client) dispatchBatches() { p.batches.dispatch(MaxBatches, maxBatch, p.
 // sendBatch sends the decisions of calls in one message, and gives each call its result.
 func (p *Client) sendBatch(all []*Call) {
 	var calls []*Call
-	req, response := &pb.SettleApplicationsRequest{}, &pb.SettleApplicationsResponse{}
+	req := &pb.SettleApplicationsRequest{}
+	response := &pb.SettleApplicationsResponse{}
 	for _, c := range all {
 		if c.cancelled.Load() { // an operator has given up the branch
 			c.Done(context.Canceled)
 			continue
 		}
-		calls, req.Decisions = append(calls, c), append(req.Decisions, c.Decision)
+		calls = append(calls, c)
+		req.Decisions = append(req.Decisions, c.Decision)
 	}
 
 	batch := &Call{Op: twophase.Commit, Timeout: p.owner.CallTimeout, Response: response, Method: pb.Participant_SettleApplications_FullMethodName}
@@ -100,7 +103,8 @@ func readResult(r *pb.SettleApplicationsResponse_Result, response *pb.SettleResp
 	if fsm.Settled(r.GetSettled()) == fsm.Unsettled {
 		return fmt.Errorf("the branch is not settled yet: %s", r.GetMessage())
 	}
-	response.Settled, response.Message = r.GetSettled(), r.GetMessage()
+	response.Settled = r.GetSettled()
+	response.Message = r.GetMessage()
 	return nil
 }
 

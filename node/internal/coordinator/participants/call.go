@@ -53,14 +53,17 @@ func (c *Call) Cancel() {
 // SettleCall returns a Commit or Rollback call for a branch. If an application has prepared the branch itself,
 // application is the name of that "application branch". Otherwise it is "".
 func (p *Client) SettleCall(ref *pb.BranchRef, application string, op twophase.Op) (*Call, *pb.SettleResponse) {
-	response, outcome := &pb.SettleResponse{}, pb.Outcome_ABORT
+	response := &pb.SettleResponse{}
+	outcome := pb.Outcome_ABORT
 	c := &Call{Op: op, Timeout: p.owner.CallTimeout, Response: response, Method: pb.Participant_Rollback_FullMethodName}
 	if op == twophase.Commit {
-		c.Method, outcome = pb.Participant_Commit_FullMethodName, pb.Outcome_COMMIT
+		c.Method = pb.Participant_Commit_FullMethodName
+		outcome = pb.Outcome_COMMIT
 	}
 	switch {
 	case application != "":
-		c.Decision, response.Branch = &pb.ApplicationDecision{Branch: application, Outcome: outcome}, ref
+		c.Decision = &pb.ApplicationDecision{Branch: application, Outcome: outcome}
+		response.Branch = ref
 	case op == twophase.Commit:
 		c.Request = func() proto.Message { return &pb.CommitRequest{Fence: p.SettleFence(), Branch: ref} }
 	default:
@@ -118,7 +121,9 @@ func (p *Client) send(c *Call) {
 	}
 	p.sent.Store(true)
 	p.markBusy()
-	start, limit, adapts := time.Now(), slowCall, c.Op != twophase.Prepare && p.hasDatabase.Load()
+	start := time.Now()
+	limit := slowCall
+	adapts := c.Op != twophase.Prepare && p.hasDatabase.Load()
 	if adapts {
 		c.Timeout = p.settleTimeout.Get(c.Timeout)
 	}

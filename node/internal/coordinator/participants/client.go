@@ -112,7 +112,8 @@ func (p *Client) dial(address string) (*rpc.Conn, error) {
 func (p *Client) release(address string, conn *rpc.Conn, keep bool) {
 	p.mu.Lock()
 	if keep && p.spare[address] == nil && p.endpoint(address) != nil && p.state.Ctx.Err() == nil {
-		p.spare[address], conn = conn, nil
+		p.spare[address] = conn
+		conn = nil
 	}
 	p.mu.Unlock()
 	closeConn(conn)
@@ -154,9 +155,12 @@ func (p *Client) update(change func()) {
 	}
 	var old *rpc.Conn
 	if best := p.bestEndpoint(); best != p.inUse {
-		old, p.conn, p.inUse = p.conn, nil, best
+		old = p.conn
+		p.conn = nil
+		p.inUse = best
 	}
-	before, now := p.problem, error(nil)
+	before := p.problem
+	now := error(nil)
 	if p.inUse == "" {
 		now = describeDown(p.endpoints)
 	}

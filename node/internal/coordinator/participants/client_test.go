@@ -34,7 +34,8 @@ func newTestClient(ctx context.Context, dial rpc.DialFunc) *Client {
 // reachableClient returns a client that considers its participant reachable, and fails to dial it.
 func reachableClient(ctx context.Context) *Client {
 	p := newTestClient(ctx, failDial)
-	p.problem, p.inUse = nil, "127.0.0.1:1"
+	p.problem = nil
+	p.inUse = "127.0.0.1:1"
 	return p
 }
 

@@ -84,7 +84,8 @@ func (cs *Clients) Get(name string) *Client {
 		return p
 	}
 
-	p, byName := cs.newClient(name), maps.Clone(*cs.byName.Load())
+	p := cs.newClient(name)
+	byName := maps.Clone(*cs.byName.Load())
 	byName[name] = p
 	cs.byName.Store(&byName)
 	if !cs.closed {

@@ -82,7 +82,8 @@ func (p *Client) MarkOtherServers(reachesOther func(address string) bool) {
 // CallAgent makes a call to one endpoint, which need not be the one in use.
 func (p *Client) CallAgent(ctx context.Context, address string, timeout time.Duration, call func(context.Context, pb.ParticipantClient) error) (err error) {
 	p.mu.Lock()
-	conn, shared := p.conn, p.conn != nil && address == p.inUse
+	conn := p.conn
+	shared := p.conn != nil && address == p.inUse
 	if !shared {
 		conn, err = p.dial(address)
 	}

@@ -19,7 +19,9 @@ func (p *Client) Fence() *pb.Fence {
 	if r := p.state.Participant(p.Name); r != nil {
 		f.Incarnation = r.Incarnation
 		if d := r.Database; d != nil {
-			f.Instance, f.Epoch, f.Watermark = d.Instance, d.Epoch, d.Watermark
+			f.Instance = d.Instance
+			f.Epoch = d.Epoch
+			f.Watermark = d.Watermark
 		}
 	}
 	return f
@@ -28,7 +30,8 @@ func (p *Client) Fence() *pb.Fence {
 // SettleFence returns the fence of a call that delivers decisions.
 func (p *Client) SettleFence() *pb.Fence {
 	// Both are read before the fence, so that they cannot exceed its floor or its watermark.
-	below, belowWatermark := p.state.Attempts.FinishedBelow(), p.database.finishedBelow.Load()
+	below := p.state.Attempts.FinishedBelow()
+	belowWatermark := p.database.finishedBelow.Load()
 	fence := p.Fence()
 	switch {
 	case fence.GetInstance() == "":
@@ -43,7 +46,9 @@ func (p *Client) SettleFence() *pb.Fence {
 func (p *Client) FenceOf(d *fsm.Database) *pb.Fence {
 	p.sent.Store(true)
 	f := p.Fence()
-	f.Instance, f.Epoch, f.Watermark = d.Instance, d.Epoch, d.Watermark
+	f.Instance = d.Instance
+	f.Epoch = d.Epoch
+	f.Watermark = d.Watermark
 	return f
 }
 

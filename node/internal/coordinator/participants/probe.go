@@ -123,13 +123,16 @@ func (p *Client) mayRest(e Endpoint) bool {
 
 // probe returns an error unless the registered participant answers at an endpoint.
 func (p *Client) probe(ctx context.Context, e Endpoint) (err error) {
-	address, start, isDatabase := e.Address, time.Now(), p.isDatabase()
+	address := e.Address
+	start := time.Now()
+	isDatabase := p.isDatabase()
 	p.mu.Lock()
 	standby := isDatabase && p.inUse != "" && p.inUse != address
 	if registered := p.endpoint(address); registered != nil && standby {
 		registered.toldStandby = start
 	}
-	conn, shared := p.conn, p.conn != nil && address == p.inUse
+	conn := p.conn
+	shared := p.conn != nil && address == p.inUse
 	if !shared {
 		conn, err = p.dial(address)
 	}
@@ -240,6 +243,7 @@ func (p *Client) recordProbe(address string, err error) {
 		if err != nil && e.Problem == nil {
 			e.since = time.Now()
 		}
-		e.Problem, e.timedOut = err, timedOut
+		e.Problem = err
+		e.timedOut = timedOut
 	})
 }

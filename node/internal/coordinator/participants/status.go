@@ -22,13 +22,15 @@ func (cs *Clients) Info(r *fsm.Participant) *pb.ParticipantInfo {
 		info.State = "quarantined"
 	}
 	cs.State.Replica.View(func(m *fsm.Machine) {
-		info.Unfinished, info.Database = uint32(m.UnsettledBranches(r.Name)), replicated.DatabaseInfo(m, r.Name)
+		info.Unfinished = uint32(m.UnsettledBranches(r.Name))
+		info.Database = replicated.DatabaseInfo(m, r.Name)
 	})
 	if r.State == fsm.ParticipantRemoved {
 		return info
 	}
 	p := cs.Get(r.Name)
-	info.Reachable, info.Undelivered = p.Down() == nil, uint32(p.Undelivered().Used())
+	info.Reachable = p.Down() == nil
+	info.Undelivered = uint32(p.Undelivered().Used())
 	for _, e := range p.Endpoints() {
 		state := &pb.EndpointState{Address: e.Address, Problem: e.describeProblem()}
 		if !e.healthy() {
@@ -55,7 +57,8 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 	if reported := p.lostBranches.Load(); reported != nil {
 		a := alert.New(alert.LostDecision, p.Name, "participant "+p.Name+" reports prepared branches whose decision is not in the log",
 			"list them with 'concordat participants prepared "+p.Name+" --needs-operator'; for each, "+alert.DecideByHand("ID"))
-		a.Count, a.Transactions = reported.GetCount(), reported.GetTransactions()
+		a.Count = reported.GetCount()
+		a.Transactions = reported.GetTransactions()
 		alerts = append(alerts, a)
 	}
 	for _, e := range p.Endpoints() {

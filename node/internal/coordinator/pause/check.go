@@ -15,7 +15,8 @@ import (
 func (s *Pauses) checkPausable(ctx context.Context, p *pause) error {
 	s.Clients.AwaitProbes(ctx, participants.FirstProbeWait, slices.Collect(maps.Values(p.participants)))
 	for _, name := range p.names() {
-		r, down := p.participants[name], s.Clients.Get(name).Down()
+		r := p.participants[name]
+		down := s.Clients.Get(name).Down()
 		if d := r.Database; down == nil && d != nil && !d.Admitted() {
 			down = participants.ErrPending
 		}
@@ -42,7 +43,8 @@ func (s *Pauses) checkWhole(p *pause) error {
 	}
 
 	for _, name := range p.names() {
-		before, now := p.participants[name], s.State.Participant(name)
+		before := p.participants[name]
+		now := s.State.Participant(name)
 		losses := replicated.Read(s.State, func(m *fsm.Machine) int { listed, _ := m.CountLosses(name); return listed })
 		switch {
 		case now.Incarnation != before.Incarnation, before.Database != nil && !now.Counts(before.Database.Epoch):

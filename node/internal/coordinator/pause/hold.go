@@ -74,7 +74,8 @@ func (s *Pauses) catchUpAndHold(ctx context.Context, p *pause, limit time.Durati
 		s.mu.Unlock()
 		return errPauseEnded()
 	}
-	p.since, p.expiry = s.State.Now(), time.AfterFunc(limit, func() { s.endPause(p.token, metrics.PauseExpired) })
+	p.since = s.State.Now()
+	p.expiry = time.AfterFunc(limit, func() { s.endPause(p.token, metrics.PauseExpired) })
 	s.mu.Unlock()
 
 	return s.awaitCommits(ctx, p, limit)

@@ -65,7 +65,8 @@ func (s *Pauses) CreatePoint(ctx context.Context, exclude []string, limit time.D
 	if err := backup.Write(&file, state, point.GetCreatedAt().AsTime()); err != nil {
 		return nil, err
 	}
-	point.Cluster, point.HeldSeconds = file.Bytes(), resumed.GetHeldSeconds()
+	point.Cluster = file.Bytes()
+	point.HeldSeconds = resumed.GetHeldSeconds()
 	s.Metrics.PointAt.SetToCurrentTime()
 	return point, nil
 }

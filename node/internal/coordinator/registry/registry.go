@@ -79,7 +79,9 @@ func (reg *Registry) Add(ctx context.Context, req *pb.AddParticipantRequest) (*p
 			}
 			return nil, err
 		}
-		c.Kind, c.Incarnation, c.Database = d.GetKind(), d.GetIncarnation(), d.GetDatabase()
+		c.Kind = d.GetKind()
+		c.Incarnation = d.GetIncarnation()
+		c.Database = d.GetDatabase()
 	}
 	if old := reg.State.Participant(name); old != nil && old.State != fsm.ParticipantRemoved && c.GetJoin() {
 		if err := reg.pruneEndpoints(ctx, old, req.GetEndpoints()); err != nil {
@@ -148,7 +150,8 @@ func (reg *Registry) Remove(ctx context.Context, req *pb.RemoveParticipantReques
 	if err := reg.State.Verify(ctx); err != nil {
 		return nil, err
 	}
-	name, only := req.GetName(), req.GetEndpoints()
+	name := req.GetName()
+	only := req.GetEndpoints()
 	if p := reg.State.Participant(name); p == nil || len(only) > 0 && p.State == fsm.ParticipantRemoved {
 		return nil, replicated.RejectionError(&fsm.Rejection{Kind: fsm.KindParticipantUnknown, Detail: name}, "")
 	}

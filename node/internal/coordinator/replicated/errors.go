@@ -15,7 +15,8 @@ func NotLeader(r *cluster.Replica) error {
 	st := r.Status()
 	e := rpc.Errorf(rpc.ReasonNotLeader, "node %s does not lead", st.NodeID)
 	if st.LeaderID != "" && st.LeaderID != st.NodeID {
-		e.LeaderID, e.LeaderAddress = st.LeaderID, AddressOf(r, st.LeaderID)
+		e.LeaderID = st.LeaderID
+		e.LeaderAddress = AddressOf(r, st.LeaderID)
 		e.Message += "; " + st.LeaderID + " does"
 	}
 	return e

@@ -37,8 +37,10 @@ func New(ctx context.Context, replica *cluster.Replica, won cluster.Leadership, 
 
 	var newest fsm.Attempt
 	replica.View(func(m *fsm.Machine) {
-		s.ClusterID, s.Generation = m.ClusterID(), m.Generation()
-		unfinished, newest = m.Unfinished(), m.NewestBegun(s.Generation, s.Term)
+		s.ClusterID = m.ClusterID()
+		s.Generation = m.Generation()
+		unfinished = m.Unfinished()
+		newest = m.NewestBegun(s.Generation, s.Term)
 	})
 	s.ClusterDigest = receipt.Digest(s.ClusterID)
 

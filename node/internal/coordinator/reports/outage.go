@@ -74,7 +74,8 @@ func (o *outages) rolledBack(source string, r *reported) {
 		o.streaks[source] = s
 	}
 
-	s.faults, s.latest = s.faults+1, r
+	s.faults++
+	s.latest = r
 	s.lead = min(s.lead+1, maxLead)
 	s.isOutage = s.isOutage || s.lead >= outageLead
 }
@@ -93,7 +94,8 @@ func (o *outages) committed(r *reported) {
 	}
 	for _, source := range sources {
 		if s := o.streaks[source]; s != nil {
-			s.commits, s.lead = s.commits+1, s.lead-1
+			s.commits++
+			s.lead = s.lead - 1
 			if s.lead == 0 {
 				delete(o.streaks, source)
 			}

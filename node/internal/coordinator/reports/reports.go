@@ -62,8 +62,11 @@ type Store struct {
 // New returns an empty Store.
 func New(d Deps) *Store {
 	s := &Store{Deps: d}
-	s.rolledBack.PerCaller, s.retried.PerCaller, s.committed.PerCaller = keptRollbacks, keptRetries, keptCommits
-	s.abandoned.PerCaller, s.released.PerCaller = keptRollbacks, keptRollbacks
+	s.rolledBack.PerCaller = keptRollbacks
+	s.retried.PerCaller = keptRetries
+	s.committed.PerCaller = keptCommits
+	s.abandoned.PerCaller = keptRollbacks
+	s.released.PerCaller = keptRollbacks
 	s.unlisted.latest.PerCaller = keptUnlisted
 	return s
 }

@@ -55,12 +55,14 @@ func New(d Deps) *Keeper {
 func (k *Keeper) Forget() {
 	keep := k.Config
 	for more := true; more && k.State.Ctx.Err() == nil; {
-		now, age := k.State.Now(), time.Duration(0)
+		now := k.State.Now()
+		age := time.Duration(0)
 		var c *fsmpb.Forget
 		var largest string
 		k.State.Replica.View(func(m *fsm.Machine) {
 			c, more = m.NextForget(k.times.upTo(now, m.LastFinish(), keep.Age), keep.Count, keep.Outcomes)
-			age, largest = k.times.age(now, m.ForgottenFinish()), m.LargestSubmitter()
+			age = k.times.age(now, m.ForgottenFinish())
+			largest = m.LargestSubmitter()
 			if m.OutcomeCount() < keep.Outcomes {
 				k.mostIDs.Store("")
 				k.retained.Store(int64(min(keep.Age, age)))

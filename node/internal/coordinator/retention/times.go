@@ -21,7 +21,8 @@ func (r *finishTimes) upTo(now time.Duration, newest uint64, age time.Duration) 
 		r.samples = append(r.samples, finishSample{now, newest})
 	}
 	for rest := r.samples; len(rest) > 0 && now-rest[0].at >= age; rest = rest[1:] {
-		r.samples, index = rest, rest[0].index
+		r.samples = rest
+		index = rest[0].index
 	}
 	return index
 }

@@ -54,7 +54,8 @@ func (rn *Runner) Abort(ctx context.Context, req *pb.AbortRequest) (View, error)
 func (rn *Runner) checkRefuse(ctx context.Context, req *pb.AbortRequest) error {
 	var known, tooOld bool
 	rn.State.Replica.View(func(m *fsm.Machine) {
-		known, tooOld = m.TxnOrOutcome(req.GetId()) != nil, req.Since != nil && m.Expired(req.GetSince())
+		known = m.TxnOrOutcome(req.GetId()) != nil
+		tooOld = req.Since != nil && m.Expired(req.GetSince())
 	})
 	switch full := rn.Retention.CheckShareOfIDs(access.CallerOf(ctx).String(), req.Since != nil); {
 	case known:

@@ -78,7 +78,8 @@ func (rn *Runner) admit(submitter string, req *pb.SubmitRequest, receipts []inte
 		if p.Undelivered().Check(submitter, 1) != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,
 				"participant %s does not answer and already has %d undelivered branches; restart it, or see the alert undelivered", name, p.Undelivered().Used())
-			e.Participant, e.RetryAfter = name, time.Second
+			e.Participant = name
+			e.RetryAfter = time.Second
 			return reject("participant", e)
 		}
 		if q := p.Unacknowledged(); q != nil { // every node keeps their records
@@ -123,7 +124,8 @@ func checkOpen(p *fsm.Participant, name, field string) error {
 	default:
 		e = rpc.Errorf(rpc.ReasonParticipantDraining, "%s: participant %s is %s and accepts no new transactions", field, name, p.State)
 	}
-	e.Participant, e.Field = name, field
+	e.Participant = name
+	e.Field = field
 	return e
 }
 

@@ -30,13 +30,16 @@ type condition struct {
 
 // with returns the condition with one more transaction, whose branch b causes it.
 func (c condition) with(rec *fsm.Txn, b twophase.Branch) condition {
-	c.failed, c.lastError = c.failed+uint64(b.Failed), cmp.Or(b.Err, c.lastError)
+	c.failed = c.failed + uint64(b.Failed)
+	c.lastError = cmp.Or(b.Err, c.lastError)
 	if c.last == rec { // another application branch of the same transaction
 		return c
 	}
 	i, _ := slices.BinarySearchFunc(c.oldest, rec, func(x, y *fsm.Txn) int { return x.Attempt.Compare(y.Attempt) })
 	oldest := slices.Insert(c.oldest, i, rec)
-	c.count, c.oldest, c.last = c.count+1, oldest[:min(len(oldest), alerting.MaxTransactions)], rec
+	c.count++
+	c.oldest = oldest[:min(len(oldest), alerting.MaxTransactions)]
+	c.last = rec
 	return c
 }
 
@@ -103,7 +106,8 @@ func (rn *Runner) Alerts() (alerts []*pb.Alert) {
 
 func (c condition) alert(key alertKey, after string) *pb.Alert {
 	a := alert.New(key.name, key.participant, "", "")
-	a.Count, a.Retries = c.count, c.failed
+	a.Count = c.count
+	a.Retries = c.failed
 	for _, rec := range c.oldest {
 		a.Transactions = append(a.Transactions, rec.ID)
 	}

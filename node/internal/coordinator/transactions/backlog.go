@@ -49,7 +49,8 @@ func (rn *Runner) addToBacklog(rec *fsm.Txn) bool {
 	for i := range rec.Branches {
 		if name := rec.Branches[i].Participant; rec.Owes(i) {
 			if rn.backlog.branches == nil {
-				rn.backlog.branches, rn.backlog.priorAge = map[string][]backlogBranch{}, ageOf(rec, time.Now())
+				rn.backlog.branches = map[string][]backlogBranch{}
+				rn.backlog.priorAge = ageOf(rec, time.Now())
 			}
 			r.untried.Add(1)
 			rn.backlog.branches[name] = append(rn.backlog.branches[name], backlogBranch{r, i})

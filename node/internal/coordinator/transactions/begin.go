@@ -14,10 +14,12 @@ import (
 // begin proposes the Begin and sends the Prepares without waiting for it to be logged (P2). A Begin with only
 // application branches is also the decision (A2), so the driver starts from its result.
 func (t *transaction) begin(s submission) {
-	req, digests := s.req, s.digests
+	req := s.req
+	digests := s.digests
 	attempt := t.runner.State.Attempts.Allocate()
 	begin := twophase.BeginCommand(req, attempt, t.digest, digests)
-	begin.Submitter, begin.Name = t.submitter, t.report.GetName()
+	begin.Submitter = t.submitter
+	begin.Name = t.report.GetName()
 	for i, a := range s.receipts {
 		begin.Branches[len(req.GetBranches())+i].Epoch = a.Epoch
 	}

@@ -23,7 +23,8 @@ func sameBranch(want, got *pb.BranchRef) bool {
 
 // send starts a call to branch i and cancels any previous call to it.
 func (t *transaction) send(i int, c *participants.Call) {
-	b, p := &t.handler.branches[i], t.participants[i]
+	b := &t.handler.branches[i]
+	p := t.participants[i]
 	b.inFlight.Cancel()
 	b.inFlight = c
 
@@ -56,7 +57,8 @@ func (t *transaction) cancelCalls() {
 // retry. Results of cancelled or replaced calls are ignored.
 func (t *transaction) onResponse(i int, c *participants.Call, err error, handle func(now time.Duration) []twophase.Effect) {
 	t.post(func(now time.Duration) []twophase.Effect {
-		b, p := &t.handler.branches[i], t.participants[i]
+		b := &t.handler.branches[i]
+		p := t.participants[i]
 		if b.inFlight != c {
 			return nil
 		}

@@ -115,7 +115,8 @@ func (rn *Runner) GiveUp(ctx context.Context, name string) error {
 // DecideLost logs an operator's decision for a transaction of an older generation and starts to deliver it. It
 // sends no Prepare, because a participant may have committed and forgotten its branch.
 func (rn *Runner) DecideLost(req *pb.ResolveRequest, rec *fsm.Txn) (View, error) {
-	id, commit := req.GetId(), req.GetDecision() == pb.Outcome_COMMIT
+	id := req.GetId()
+	commit := req.GetDecision() == pb.Outcome_COMMIT
 	// Ignore the caller's deadline: a logged decision needs a driver.
 	r, err := rn.State.Replica.Propose(rn.State.Ctx, twophase.OperatorDecideCommand(rec, commit))
 	if err != nil {

@@ -12,7 +12,8 @@ import (
 // observeDecided counts a decision, and ends the phase "decide".
 func (t *transaction) observeDecided(rec *fsm.Txn) {
 	m := t.runner.Metrics
-	outcome, reason := replicated.OutcomeOf(rec.State).String(), ""
+	outcome := replicated.OutcomeOf(rec.State).String()
+	reason := ""
 	if rec.Reason != nil {
 		reason = metrics.ReasonLabel(rec.Reason.Code)
 	}

@@ -16,8 +16,10 @@ import (
 
 // prepare sends a Prepare to branch i and passes the vote to the driver.
 func (t *transaction) prepare(i int, budget time.Duration) {
-	rec, response := t.shared.driver.Record(), &pb.PrepareResponse{}
-	participant, ref := rec.Branches[i].Participant, participants.BranchRef(rec, i)
+	rec := t.shared.driver.Record()
+	response := &pb.PrepareResponse{}
+	participant := rec.Branches[i].Participant
+	ref := participants.BranchRef(rec, i)
 	c := &participants.Call{Op: twophase.Prepare, Timeout: budget, Response: response, Method: pb.Participant_Prepare_FullMethodName}
 	var fence *pb.Fence
 	c.Request = func() proto.Message {
@@ -47,7 +49,8 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 				t.handler.blockedAt = participant
 				t.handler.sameBlocker++
 				if t.shared.blockedBy != response.GetBlockedBy() {
-					t.shared.blockedBy, t.handler.sameBlocker = response.GetBlockedBy(), 0
+					t.shared.blockedBy = response.GetBlockedBy()
+					t.handler.sameBlocker = 0
 				}
 				t.shared.driver.RetryConflicts(t.conflictsUntil())
 			}

@@ -40,13 +40,16 @@ func (rn *Runner) Resume(live []*fsm.Txn) (start func()) {
 
 // resumeLocked adds a transaction for a record of an earlier leader, so that requests can attach to it.
 func (rn *Runner) resumeLocked(rec *fsm.Txn) *transaction {
-	names, bytes := make([]string, len(rec.Branches)), 0
+	names := make([]string, len(rec.Branches))
+	bytes := 0
 	for k := range rec.Branches {
 		bytes += len(rec.Payload(k))
 		names[k] = rec.Branches[k].Participant
 	}
 	t := rn.addLocked(rec.ID, rec.Submitter, rec.Digest(), names, bytes)
-	t.resumed, t.shared.rec, t.priorAge = true, rec, ageOf(rec, time.Now())
+	t.resumed = true
+	t.shared.rec = rec
+	t.priorAge = ageOf(rec, time.Now())
 	if rec.State.Decided() {
 		close(t.decided)
 		t.backlog = true

@@ -215,7 +215,8 @@ func TestGetWaitsForFinish(t *testing.T) {
 			t.Errorf("acknowledged but not logged: %v, %v", a.Record, err)
 		}
 		logged := *txn.shared.rec
-		logged.State, logged.FinishIndex = fsm.Committed, 9
+		logged.State = fsm.Committed
+		logged.FinishIndex = 9
 		time.AfterFunc(time.Millisecond, func() {
 			txn.shared.mu.Lock()
 			defer txn.shared.mu.Unlock()

@@ -15,7 +15,8 @@ import (
 
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
-	b, ref := &t.shared.driver.Record().Branches[i], participants.BranchRef(t.shared.driver.Record(), i)
+	b := &t.shared.driver.Record().Branches[i]
+	ref := participants.BranchRef(t.shared.driver.Record(), i)
 	c, response := t.participants[i].SettleCall(ref, b.Name(), op)
 
 	// The caller is about to settle its own branch, so the first call waits instead of competing with it.

@@ -40,7 +40,10 @@ func (r *report) yield(results ...*string) {
 func (r *report) finish(result concordat.Result, err error) error {
 	if err == nil {
 		r.change(func() {
-			r.ID, r.Pending, r.OnePhase, r.Returned = result.ID, result.Pending, result.OnePhase, result.Results
+			r.ID = result.ID
+			r.Pending = result.Pending
+			r.OnePhase = result.OnePhase
+			r.Returned = result.Results
 		})
 	}
 	return err
@@ -49,7 +52,8 @@ func (r *report) finish(result concordat.Result, err error) error {
 func (r *report) fail(err error) {
 	fields := map[string]string{"kind": kind(err), "message": err.Error()}
 	if e, ok := errors.AsType[*concordat.Error](err); ok {
-		fields["id"], fields["code"] = e.ID, e.Reason
+		fields["id"] = e.ID
+		fields["code"] = e.Reason
 	}
 	r.change(func() { r.Error = fields })
 }

@@ -48,10 +48,12 @@ type poolConfig struct {
 }
 
 func open(access string, c poolConfig, options []concordat.DBOption) (pool, error) {
-	driver, dsn := "pgx", fmt.Sprintf("postgres://%s:%s@%s:%d/%s?sslmode=disable", c.User, c.Password, c.Host, c.Port, c.Database)
+	driver := "pgx"
+	dsn := fmt.Sprintf("postgres://%s:%s@%s:%d/%s?sslmode=disable", c.User, c.Password, c.Host, c.Port, c.Database)
 	switch {
 	case c.Kind != "postgres":
-		driver, dsn = "mysql", fmt.Sprintf("%s:%s@tcp(%s:%d)/%s", c.User, c.Password, c.Host, c.Port, c.Database)
+		driver = "mysql"
+		dsn = fmt.Sprintf("%s:%s@tcp(%s:%d)/%s", c.User, c.Password, c.Host, c.Port, c.Database)
 	case access == "pq":
 		driver = "postgres"
 	case c.Pooler:

@@ -27,9 +27,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	dialector, balance := postgres.New(postgres.Config{Conn: db}), pgqueries.New(db).Read
+	dialector := postgres.New(postgres.Config{Conn: db})
+	balance := pgqueries.New(db).Read
 	if driver == "mysql" {
-		dialector, balance = mysql.New(mysql.Config{Conn: db}), mysqlqueries.New(db).Read
+		dialector = mysql.New(mysql.Config{Conn: db})
+		balance = mysqlqueries.New(db).Read
 	}
 	orm, err := gorm.Open(dialector)
 	if err != nil {
