@@ -11,8 +11,9 @@ validation:
   invalid_link_anchors: true
 
 # The site loads nothing from other hosts: it uses the system's fonts and its own copy of Mermaid.
-extra_javascript: [assets/mermaid.tiny.js]
+extra_javascript: [assets/mermaid.tiny.js, assets/paste-error.js]
 theme:
+  custom_dir: ../docs/site/overrides
   font: false
   logo: assets/logo.svg
   favicon: assets/logo.svg

@@ -14,6 +14,7 @@ from pathlib import Path
 
 REPOSITORY = "https://github.com/concordat-tx/concordat/blob/main"
 CONTENT = ["README.md", "CHANGELOG.md", "sdk/README.md", "sdk/*/README.md", "docs/**/*.md", "docs/**/*.png", "docs/**/*.svg"]
+ERRORS = Path("docs/reference/errors.md")
 INDEX = Path("docs/README.md")
 MERMAID = Path(".tools/site/node_modules/@mermaid-js/tiny")
 OUTPUT = Path("bin/site-source")
@@ -70,6 +71,18 @@ def navigation() -> list[dict[str, list[str]]]:
     return tabs
 
 
+def error_messages() -> list[list[str]]:
+    """Return the fixed parts of each message in the error reference that is specific enough to identify its entry."""
+    # The messages before this heading only introduce another one.
+    _, entries = ERRORS.read_text().split("\n## Transaction outcomes\n")
+    messages = []
+    for line in re.findall(r"^ {4}(\S.*)", entries, re.MULTILINE):
+        parts = [part.strip() for part in re.split(r"\S*…\S*", line) if part.strip()]
+        if len(" ".join(parts).split()) >= 4:
+            messages.append(parts)
+    return messages
+
+
 def main() -> None:
     # Git leaves out the dependencies that an example may have installed.
     patterns = [f":(glob){pattern}" for pattern in CONTENT]
@@ -90,6 +103,11 @@ def main() -> None:
     shutil.copy("node/internal/console/web/logo.svg", assets)
     shutil.copy(MERMAID / "dist/mermaid.tiny.js", assets)
     shutil.copy(MERMAID / "LICENSE", assets / "mermaid.LICENSE.txt")
+
+    script = Path("docs/site/paste-error.js").read_text()
+    (assets / "paste-error.js").write_text(f"const errorMessages = {json.dumps(error_messages())};\n{script}")
+    with (OUTPUT / ERRORS).open("a") as page:
+        page.write("\n<style>.md-typeset pre > code { white-space: pre-wrap; text-indent: 2em hanging each-line }</style>\n")
 
     configuration = Path("docs/site/mkdocs.yml").read_text()
     Path("bin/mkdocs.yml").write_text(f"{configuration}\nnav: {json.dumps(navigation())}\n")

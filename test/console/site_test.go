@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/chromedp/chromedp"
@@ -38,6 +39,9 @@ func TestSiteSearch(t *testing.T) {
 		{"XA", "guides/mysql"},
 		{"saga", "start/when-to-use"},
 		{"deadlock", "guides/interactive"},
+		{"stuck transaction", "operate/runbook"},
+		{"prepared transactions are disabled", "operate/runbook"},
+		{"installation", "start/install"},
 		{"troubleshooting", "operate/runbook"},
 		{"disaster recovery", "operate/backup"},
 		{"point-in-time recovery", "operate/consistent-backups"},
@@ -47,16 +51,48 @@ func TestSiteSearch(t *testing.T) {
 	} {
 		first := p.search(c.query)
 		t.Logf("%s: %v", c.query, first)
-		if !slices.Contains(first, "/docs/"+c.page+"/") {
+		if !strings.Contains(strings.Join(first, " "), "/docs/"+c.page+"/") {
 			t.Errorf("the first results for %q lack %s", c.query, c.page)
 		}
 	}
 }
 
-// search replaces the query in the open dialog, and returns the paths of the first three results.
+// A whole error message, with its ids and names, finds its entry in the error reference.
+func TestSiteSearchForPastedErrors(t *testing.T) {
+	p, _ := openSite(t)
+	p.press(".md-search__button")
+	p.until(`%s.activeElement.matches('input')`, searchDialog)
+
+	for anchor, message := range map[string]string{
+		"service-busy": "concordat: conflict: transaction n4h6hyuzgn5kagcqefn2: the service is busy: it is stopping, " +
+			"or has no free thread for this transaction (POST http://payments:8080)",
+		"call-still-in-progress": "concordat: rollback-only: transaction k3x9: the service cannot commit: a call is still in progress",
+		"missing-receipt": "ConcordatException$MissingReceipt: transaction llhafb2p3ugqempozdnu: the response has no valid Concordat-Receipts, " +
+			"so its work may have been committed alone (POST http://seats/book: 200). Add Concordat to that service, let a cache in front of it " +
+			"pass requests with the header Concordat-Transaction, or wrap the call in Concordat.outside if its work may commit alone " +
+			"(in Spring, concordat.excluded-clients excludes a whole client)",
+		"no-signing-key": "ValueError: this service has no signing key, but a route takes part in transactions: set CONCORDAT_SIGNING_KEYS " +
+			"or the option signing_keys. In a test, turn on concordat.testing before the application starts",
+		"transaction-too-large": "transaction q7c2mmw4: a transaction can call one service at most 64 times; do more in each call",
+		"unwrapped-pool-or-client": "2027/01/04 10:11:12 concordat: POST /orders has succeeded in transaction x81kq without a wrapped pool or a call. " +
+			"If it has written, that has committed outside the transaction: wrap the pool, and pass the request's context to every statement " +
+			"(with gin: c.Request.Context()). This is logged once for each route",
+		"unsupported-driver-features": "concordat: savepoint sp_1742 does not exist in this transaction",
+		"not-set-up":                  `transaction zz41p: the database is not set up for this user: ERROR: permission denied for schema concordat`,
+		"client-not-configured":       `TypeError: the node "tc-1.internal" is not a URL such as https://HOST:7201`,
+		"unsupported-framework": "java.lang.IllegalStateException: a suspend function cannot be a @ConcordatTransaction, because a transaction " +
+			"is bound to its thread. Make com.acme.Checkout.pay an ordinary function, and do its work on that thread",
+	} {
+		if first := p.search(message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
+			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
+		}
+	}
+}
+
+// search replaces the query in the open dialog, and returns the paths and anchors of the first three results.
 func (p *page) search(query string) []string {
 	p.Helper()
-	paths := fmt.Sprintf(`[...%s.querySelectorAll('ol a')].map((a) => a.pathname)`, searchDialog)
+	paths := fmt.Sprintf(`[...%s.querySelectorAll('ol a')].map((a) => a.pathname + a.hash)`, searchDialog)
 	before := eval[string](p, `%s.join()`, paths)
 
 	eval[bool](p, `%s.activeElement.select(), true`, searchDialog)
