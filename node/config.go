@@ -146,7 +146,7 @@ func checkAdvertise(field, given string, listener net.Listener) error {
 
 func between[T int | time.Duration | float64](field string, value, lo, hi T) error {
 	if value < lo || value > hi {
-		return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("%v to %v", lo, hi), Got: fmt.Sprint(value)}
+		return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("must be between %v and %v", lo, hi), Got: fmt.Sprint(value)}
 	}
 	return nil
 }

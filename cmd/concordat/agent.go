@@ -102,7 +102,7 @@ func (f *agentFlags) check(a *app) (err error) {
 		daemon.CheckOTLP(f.otlp),
 	}
 	if f.dataDir != nil && *f.dataDir == "" {
-		errs = append(errs, errors.New("--data-dir: specify the participant's data directory"))
+		errs = append(errs, errors.New("--data-dir is required: specify the participant's data directory"))
 	}
 	if f.AlertWebhook != "" {
 		errs = append(errs, alerting.CheckWebhook("--alert-webhook", f.AlertWebhook))
@@ -118,7 +118,7 @@ func (f *agentFlags) check(a *app) (err error) {
 
 func checkDuration(flag string, d time.Duration) error {
 	if d < 10*time.Millisecond || d > time.Hour {
-		return fmt.Errorf("%s: 10ms to 1h, got %s", flag, d)
+		return fmt.Errorf("%s must be between 10ms and 1h, got %s", flag, d)
 	}
 	return nil
 }
@@ -198,9 +198,9 @@ func (f *agentFlags) sqlFlags(cmd *cobra.Command, dsn *string, minConnections in
 func (f *agentFlags) checkDatabase() error {
 	switch {
 	case f.spec.MaxBranches < 1 || f.spec.MaxBranches > 10_000:
-		return fmt.Errorf("--max-branches: 1 to 10000, got %d", f.spec.MaxBranches)
+		return fmt.Errorf("--max-branches must be between 1 and 10000, got %d", f.spec.MaxBranches)
 	case f.spec.DSN() == "":
-		return errors.New("--dsn (or CONCORDAT_DSN): specify the database")
+		return errors.New("--dsn (or CONCORDAT_DSN) is required: specify the database")
 	case f.spec.PasswordFile != "":
 		_, err := f.spec.PasswordSource()(context.Background())
 		return prefixed("--password-file (or CONCORDAT_PASSWORD_FILE)", err)
@@ -304,7 +304,7 @@ func readSecret(file, value string) (tcc.Secret, error) {
 		return secret, prefixed("--secret-file", err)
 	}
 	if value == "" {
-		return tcc.Secret{}, fmt.Errorf("--secret-file (or %s): specify the secret that signs the calls", secretVariable)
+		return tcc.Secret{}, fmt.Errorf("--secret-file (or %s) is required: specify the secret that signs the calls", secretVariable)
 	}
 	secret, err := tcc.NewSecret([]byte(value))
 	return secret, prefixed(secretVariable, err)

@@ -110,7 +110,7 @@ host. A Kubernetes pod gets additional DNS names, as with 'concordat init'.`,
 
 func checkValidity(validity time.Duration) error {
 	if validity < time.Second || validity > auth.CAValidity {
-		return usageErrorf("--validity: 1s to %s, got %s", auth.CAValidity, validity)
+		return usageErrorf("--validity must be between 1s and %s, got %s", auth.CAValidity, validity)
 	}
 	return nil
 }
@@ -196,10 +196,10 @@ them to every server and client, and wait 10 seconds. Before the next step, run
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) (_ []*auth.Credentials, err error) {
 		step, ok := steps[args[0]]
 		if !ok {
-			return nil, usageErrorf("the step: add, switch or remove, got %q", args[0])
+			return nil, usageErrorf("the step must be add, switch or remove, got %q", args[0])
 		}
 		if args[0] != "add" && cmd.Flags().Changed("ca") {
-			return nil, usageErrorf("--ca: only for the step add")
+			return nil, usageErrorf("--ca can be used only with the add step")
 		}
 		if ca, err = loadCA(); err != nil {
 			return nil, err

@@ -78,7 +78,7 @@ the quorum is already lost, see 'concordat cluster recover'.`,
 	force := cmd.Flags().Bool("force", false, "remove the node even if the cluster loses quorum; requires --reason")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if *force && strings.TrimSpace(a.reason) == "" {
-			return usageErrorf("--force: explain with --reason why the cluster may lose its quorum")
+			return usageErrorf("--force requires --reason, because the cluster may lose its quorum")
 		}
 		return a.print(a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
 			s, err := clusterstatus.New(c.StatusAll(ctx))

@@ -68,7 +68,7 @@ func checkDestination(path string) error {
 		return usageErrorf("FILE: %s is not a regular file; use - for standard output", path)
 	}
 	if info, err := os.Stat(filepath.Dir(path)); err != nil || !info.IsDir() {
-		return usageErrorf("FILE: %s is not a directory that this user can reach; create it first", filepath.Dir(path))
+		return usageErrorf("FILE: %s is not an accessible directory; create it first", filepath.Dir(path))
 	}
 	return nil
 }

@@ -40,7 +40,7 @@ is revoked in the log.`,
 	a.tlsFlags(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if *dir == "" {
-			return usageErrorf("--data-dir: specify the data directory of the stopped node")
+			return usageErrorf("--data-dir is required: specify the data directory of the stopped node")
 		}
 		stored, err := cluster.ReadState(*dir)
 		if err != nil {

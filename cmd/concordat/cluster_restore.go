@@ -83,12 +83,12 @@ func (a *app) checkNotRevoked(policy *fsm.Policy, nodeID string) error {
 	switch {
 	case err != nil:
 	case creds.Self().Identity != node:
-		err = fmt.Errorf("%s is that of %s", path, creds.Self().Identity)
+		err = fmt.Errorf("%s belongs to %s", path, creds.Self().Identity)
 	case policy.IsRevoked(creds.Self().Serial()):
 		return fmt.Errorf("the certificate in %s (serial number %s) is revoked in this cluster, so no node or participant would accept it: "+
 			"replace the file with one from 'concordat cert issue node %s'", creds.Path(), creds.Self().Serial(), nodeID)
 	default:
 		return nil
 	}
-	return usageErrorf("--credentials: specify the file of %s, because this cluster has revoked certificates and it may be one of them: %w", node, err)
+	return usageErrorf("--credentials must name the file for %s, so that its certificate can be checked against this cluster's revocations: %w", node, err)
 }

@@ -105,7 +105,7 @@ func (a *app) inspector(cmd *cobra.Command) func(args []string) (*cobra.Command,
 		}
 		target, rest, err := cmd.Root().Find(args)
 		if err != nil || len(config.SettingsOf(target)) == 0 {
-			return cmd, nil, usageErrorf("COMMAND: a command that has settings, such as 'server' or 'agent kv', got %q", args[0])
+			return cmd, nil, usageErrorf("COMMAND must be a command that has settings, such as 'server' or 'agent kv', got %q", args[0])
 		}
 		if *file != "" {
 			rest = append([]string{"--config", *file}, rest...)

@@ -79,14 +79,14 @@ func TestInvalidConfigurationFiles(t *testing.T) {
 	run(t, "server", "--config", "none.yaml").want(t, exitUsage, "none.yaml: no such file")
 	for text, want := range map[string]string{
 		"# empty":                  "--name",
-		"name: a\ndata_dir: d":     `c.yaml:2: unknown setting "data_dir"; the nearest is data-dir`,
-		"nme: a\nalert-after: 30":  "c.yaml:2: alert-after: a duration such as 30s or 1h, got \"30\"\nc.yaml:1: unknown",
+		"name: a\ndata_dir: d":     `c.yaml:2: unknown setting "data_dir"; did you mean data-dir`,
+		"nme: a\nalert-after: 30":  "c.yaml:2: alert-after: must be a duration such as 30s or 1h, got \"30\"\nc.yaml:1: unknown",
 		"insecure: no":             "true or false",
 		"peers: a":                 "peers is not a setting of 'concordat agent kv'",
 		"new-incarnation: true":    "use the flag --new-incarnation",
 		"config: other.yaml":       "cannot be set in a file",
-		"name:":                    "name: must have one value",
-		"alert-webhook: [hunter2]": "must have one value",
+		"name:":                    "name must be a single value",
+		"alert-webhook: [hunter2]": "must be a single value",
 		"nodes: {a: b}":            "must be a list",
 		"nodes: [a]":               "--nodes is set by c.yaml:1",
 		"log-level: loud":          "--log-level is set by c.yaml:1",
@@ -107,8 +107,8 @@ func TestInvalidConfigurationFiles(t *testing.T) {
 func TestCheckFindsErrorsOfTheStart(t *testing.T) {
 	const server = "server --id a --data-dir d --peers a=127.0.0.1:1 "
 	for line, want := range map[string]string{
-		server + "--listen 7001":       "--listen: not a usable host:port",
-		server + "--http-listen :7201": "--http-advertise: required",
+		server + "--listen 7001":       "--listen is not a usable host:port",
+		server + "--http-listen :7201": "--http-advertise is required",
 		server + "--advertise a":       "--advertise: host:port",
 		server + "--credentials none":  "--credentials: ",
 		"tx list --nodes a":            "--nodes: host:port",

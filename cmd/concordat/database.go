@@ -33,7 +33,7 @@ func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin)
 
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if *dsn == "" {
-			return usageErrorf("--admin-dsn (or CONCORDAT_ADMIN_DSN): specify the database, as %s", dbadmin.DSNForms)
+			return usageErrorf("--admin-dsn (or CONCORDAT_ADMIN_DSN) is required: specify the database as %s", dbadmin.DSNForms)
 		}
 		admin, err := dbadmin.Connect(cmd.Context(), *dsn)
 		if err != nil {
@@ -94,7 +94,7 @@ agents and libraries. It never downgrades a schema, and never changes a password
 
 func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	if s.options.AgentUser == "" {
-		return usageErrorf("--agent-user: must not be empty")
+		return usageErrorf("--agent-user must not be empty")
 	}
 
 	s.options.Settings = map[string]string{}

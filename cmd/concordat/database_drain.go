@@ -58,7 +58,7 @@ fails or this program is killed. It reopens when it restarts, or when you rerun
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		d.command = args
 		if d.timeout <= 0 || d.timeout > maxDrainTimeout {
-			return fmt.Errorf("--timeout: must be more than 0 and at most 1h, got %s", d.timeout)
+			return fmt.Errorf("--timeout must be greater than 0 and at most 1h, got %s", d.timeout)
 		}
 		return commandAfterDash(cmd, args)
 	}
@@ -135,7 +135,7 @@ func (d *databaseDrain) runCommand(ctx context.Context, participants []string) e
 // another server meanwhile, applications could go on committing in one phase on the former, and those commits would be lost.
 func (a *app) checkNoDrainReopens(participant string) error {
 	if slices.Contains(strings.Fields(a.env(config.ReopensVariable)), participant) {
-		return errors.New("this runs within a drain that will reopen the present server of " + participant +
+		return errors.New("this command is running inside a drain that will reopen the current server of " + participant +
 			": to replace that server, add --keep-closed to 'concordat database drain'")
 	}
 	return nil

@@ -76,7 +76,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 			return nil, usageError(err)
 		}
 		if d.Port > 65533 {
-			return nil, usageErrorf("--port: 0 to 65533, got %d", d.Port)
+			return nil, usageErrorf("--port must be between 0 and 65533, got %d", d.Port)
 		}
 
 		if cmd.ArgsLenAtDash() >= 0 {

@@ -50,10 +50,10 @@ See docs/guides/testing.md for the limitations of this check.`,
 			return nil, err
 		}
 		if *wait < 0 {
-			return nil, usageErrorf("--wait: must not be negative, got %s", *wait)
+			return nil, usageErrorf("--wait must not be negative, got %s", *wait)
 		}
 		if *transactions == 0 {
-			return nil, usageErrorf("--transactions: must be at least 1")
+			return nil, usageErrorf("--transactions must be at least 1")
 		}
 		if len(a.nodes) == 0 { // the default is the address of a server
 			return nil, usageErrorf("%s is not set: start 'concordat dev', and load the variables that it prints into this shell", config.NodesVariable)

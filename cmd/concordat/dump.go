@@ -76,7 +76,7 @@ func pauseLimitFlag(cmd *cobra.Command) *time.Duration {
 
 func checkPauseLimit(limit time.Duration) error {
 	if limit < time.Millisecond || limit > maxPause {
-		return usageErrorf("--limit: 1ms to %s, got %s", maxPause, limit)
+		return usageErrorf("--limit must be between 1ms and %s, got %s", maxPause, limit)
 	}
 	return nil
 }
@@ -88,7 +88,7 @@ func readConnections(ctx context.Context, file string) (list []dump.Database, _ 
 		return nil, usageError(err)
 	}
 	if len(specs) == 0 {
-		return nil, usageErrorf("--databases-file: specify a file that lists at least one database; see 'concordat server --help'")
+		return nil, usageErrorf("--databases-file must name a file that lists at least one database; see 'concordat server --help'")
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(specs)) {

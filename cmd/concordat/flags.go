@@ -59,7 +59,7 @@ func (a *app) clientFlags(cmd *cobra.Command) {
 // withClient calls run with a new client and a context that expires after --deadline.
 func (a *app) withClient(cmd *cobra.Command, run func(ctx context.Context, c *client.Client) (*output, error)) (*output, error) {
 	if a.deadline <= 0 {
-		return nil, usageErrorf("--deadline: must be more than 0, got %s", a.deadline)
+		return nil, usageErrorf("--deadline must be greater than 0, got %s", a.deadline)
 	}
 	creds, err := a.clientCredentials()
 	if err != nil {
@@ -179,10 +179,10 @@ func (a *app) daemonFlags(cmd *cobra.Command, webhook *string, repeat *time.Dura
 func (a *app) logger(levelName string) (hclog.Logger, error) {
 	level := hclog.LevelFromString(levelName)
 	if level == hclog.NoLevel || level == hclog.Off {
-		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", levelName)
+		return nil, usageErrorf("--log-level must be trace, debug, info, warn or error, got %q", levelName)
 	}
 	if a.logFormat != "text" && a.logFormat != "json" {
-		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
+		return nil, usageErrorf("--log-format must be text or json, got %q", a.logFormat)
 	}
 	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: daemon.LogOutput(a.stderr), JSONFormat: a.logFormat == "json"}), nil
 }
@@ -220,7 +220,7 @@ func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.I
 // commandAfterDash accepts arguments only after --.
 func commandAfterDash(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 && cmd.ArgsLenAtDash() != 0 {
-		return fmt.Errorf("write -- before the command, so that its flags are not taken for ours: -- %s", args[0])
+		return fmt.Errorf("put -- before the command, so that concordat does not parse its flags: -- %s", args[0])
 	}
 	return nil
 }

@@ -68,7 +68,7 @@ keep the registered endpoints.`,
 	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if len(*endpoints) == 0 && !*accept {
-			return nil, usageErrorf("--endpoint: specify the address of participant %s, host:port", args[0])
+			return nil, usageErrorf("--endpoint is required: specify the address of participant %s as host:port", args[0])
 		}
 		if len(*endpoints) == 0 {
 			p, err := registry.Find(ctx, c, args[0])
@@ -76,7 +76,7 @@ keep the registered endpoints.`,
 				return nil, err
 			}
 			if *endpoints = p.GetEndpoints(); len(*endpoints) == 0 {
-				return nil, usageErrorf("--endpoint: the restored cluster has no address of participant %s; specify it, host:port", args[0])
+				return nil, usageErrorf("--endpoint is required, because the restored cluster has no address for participant %s; specify it as host:port", args[0])
 			}
 		}
 		p, err := c.AddParticipant(ctx, &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, AcceptIncarnation: *accept, Join: *join})

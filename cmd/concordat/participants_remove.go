@@ -50,11 +50,11 @@ registered, and its last endpoint cannot be removed.`,
 	return a.printing(cmd, func(args []string) (*output, error) {
 		switch {
 		case *wait < 0:
-			return nil, usageErrorf("--wait: must be at least 0, got %s", *wait)
+			return nil, usageErrorf("--wait must not be negative, got %s", *wait)
 		case len(*endpoints) > 0 && *giveUp:
 			return nil, usageErrorf("--endpoint and --give-up cannot be used together")
 		case *yes && !*giveUp:
-			return nil, usageErrorf("--yes: only with --give-up")
+			return nil, usageErrorf("--yes can be used only with --give-up")
 		case *giveUp && !*yes:
 			if err := a.confirmGiveUp(args[0]); err != nil {
 				return nil, err
@@ -82,7 +82,7 @@ registered, and its last endpoint cannot be removed.`,
 func (a *app) confirmGiveUp(name string) error {
 	file, ok := a.stdin.(*os.File)
 	if !ok || !term.IsTerminal(int(file.Fd())) {
-		return usageErrorf("--yes: required without a terminal to give up the branches of %s; its data may become inconsistent", name)
+		return usageErrorf("--yes is required to give up the branches of %s without a terminal; its data may become inconsistent", name)
 	}
 	fmt.Fprintf(a.stderr, "The cluster will stop waiting for %s to acknowledge decisions. Its data may become\n"+
 		"inconsistent. Type the name of the participant to continue: ", name)

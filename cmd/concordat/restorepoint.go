@@ -163,7 +163,7 @@ func (r *pointRestore) run(ctx context.Context, point *pb.RestorePoint, state *f
 	}
 	for _, target := range point.GetTargets() {
 		if _, listed := databases[target.GetParticipant()]; !listed {
-			return usageErrorf("--databases-file: must list all databases of the point, and lacks %s", target.GetParticipant())
+			return usageErrorf("--databases-file must list every database in the restore point, but %s is missing", target.GetParticipant())
 		}
 	}
 	return restorepoint.Restore(ctx, point, state, databases, r.dir, r.id, r.reason)

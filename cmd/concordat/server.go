@@ -126,18 +126,18 @@ func (f *serverFlags) complete() error {
 	}
 	switch {
 	case cfg.NodeID == "":
-		return errors.New("--id: specify this node's id")
+		return errors.New("--id is required: specify this node's id")
 	case cfg.DataDir == "":
-		return errors.New("--data-dir: specify this node's data directory")
+		return errors.New("--data-dir is required: specify this node's data directory")
 	case len(f.peers) == 0 && f.raft == "":
-		return errors.New("--peers: list every node of a new cluster, ID=host:port,…; a node of an existing cluster needs only --raft-listen")
+		return errors.New("--peers must list every node of a new cluster as ID=host:port,…; a node of an existing cluster needs only --raft-listen")
 	case len(f.peers) == 0:
 		return f.advertiseRaft()
 	}
 	for _, entry := range f.peers {
 		id, address, found := strings.Cut(strings.TrimSpace(entry), "=")
 		if !found || id == "" {
-			return fmt.Errorf("--peers: each must be ID=host:port, got %q", entry)
+			return fmt.Errorf("--peers: each entry must be ID=host:port, got %q", entry)
 		}
 		if err := rpc.CheckAddress("--peers", address); err != nil {
 			return err
@@ -146,7 +146,7 @@ func (f *serverFlags) complete() error {
 	}
 	own := slices.IndexFunc(cfg.Peers, func(p cluster.Peer) bool { return p.ID == cfg.NodeID })
 	if own < 0 {
-		return fmt.Errorf("--peers: must name this node, %s=host:port", cfg.NodeID)
+		return fmt.Errorf("--peers must include this node, as %s=host:port", cfg.NodeID)
 	}
 	f.raft = cmp.Or(f.raft, cfg.Peers[own].Address)
 	return nil
@@ -161,7 +161,7 @@ func (f *serverFlags) advertiseRaft() error {
 		host, _, _ = net.SplitHostPort(cmp.Or(f.cfg.Advertise, f.listen))
 	}
 	if err != nil || wildcard(host) || port == "0" {
-		return fmt.Errorf("--raft-listen: a host:port that the other nodes can reach, or 0.0.0.0:port together with --advertise, got %q", f.raft)
+		return fmt.Errorf("--raft-listen must be a host:port that the other nodes can reach, or 0.0.0.0:port together with --advertise, got %q", f.raft)
 	}
 	f.cfg.Cluster.Address = net.JoinHostPort(host, port)
 	return nil

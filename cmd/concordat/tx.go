@@ -115,7 +115,7 @@ Multiple IDs are resolved in order, stopping at the first error.`,
 		case len(slices.DeleteFunc(given, func(set bool) bool { return !set })) != 1:
 			return nil, usageErrorf("specify either --give-up NAME, --acknowledge, --commit or --abort")
 		case *run != "" && (!*commit || len(args) > 1):
-			return nil, usageErrorf("--run needs --commit and one ID")
+			return nil, usageErrorf("--run requires --commit and exactly one ID")
 		case *commit:
 			req.Decision = pb.Outcome_COMMIT
 		case *abort:

@@ -48,14 +48,14 @@ func explanationText(e *explain.Explanation) *text {
 		}
 	}
 	if i := e.Interactive; i != nil {
-		t.line("\nWhat its caller reports")
+		t.line("\nReported by the caller")
 		t.row("  name", i.Name)
 		t.row("  participants", strings.Join(i.Participants, ", "))
 		t.row("  caller", i.Caller)
 		t.row("  duration", explain.SecondsText(i.Seconds))
 		t.row("  retries", i.Retries)
 
-		heading("Calls of its last run", len(i.Calls))
+		heading("Calls in the last run", len(i.Calls))
 		if i.OmittedCalls > 0 {
 			t.line("  (%d earlier not shown)", i.OmittedCalls)
 		}
@@ -71,12 +71,12 @@ func explanationText(e *explain.Explanation) *text {
 		}
 		t.row("  "+at, m.Text)
 	}
-	heading("What it waits for", len(e.Waiting))
+	heading("What it is waiting for", len(e.Waiting))
 	t.lines("  %s", mapped(e.Waiting, waitingText)...)
 	if len(e.Waiting) > 0 && e.BlockedBy != "" {
-		t.line("  a lock of transaction %s", e.BlockedBy)
+		t.line("  a lock held by transaction %s", e.BlockedBy)
 	}
-	heading("What it blocks", len(e.Blocks))
+	heading("What it is blocking", len(e.Blocks))
 	for _, b := range e.Blocks {
 		if b.Transaction != "" {
 			t.line("  transaction %s", b.Transaction)
@@ -84,7 +84,7 @@ func explanationText(e *explain.Explanation) *text {
 			t.line("  %s at %s", b.Session, b.Participant)
 		}
 	}
-	heading("What can be done", len(e.Advice))
+	heading("What you can do", len(e.Advice))
 	for _, advice := range e.Advice {
 		t.line("  %s", advice.Text)
 		t.lines("    %s", advice.Command)

@@ -81,13 +81,13 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		case onlyInteractive && onlyLog:
 			return nil, usageErrorf("--interactive and --failed can be combined only with --participant and --limit")
 		case !known:
-			return nil, usageErrorf("--order: id, oldest or newest, got %q", *order)
+			return nil, usageErrorf("--order must be id, oldest or newest, got %q", *order)
 		case *olderThan < 0:
-			return nil, usageErrorf("--older-than: must be at least 0, got %s", *olderThan)
+			return nil, usageErrorf("--older-than must not be negative, got %s", *olderThan)
 		case *all && flags.Changed("limit"):
 			return nil, usageErrorf("--all and --limit cannot be used together")
 		case req.GetLimit() < 1 || req.GetLimit() > maxPage:
-			return nil, usageErrorf("--limit: 1 to %d, got %d", maxPage, req.GetLimit())
+			return nil, usageErrorf("--limit must be between 1 and %d, got %d", maxPage, req.GetLimit())
 		case *olderThan > 0:
 			req.MinAge = durationpb.New(*olderThan)
 		}
@@ -169,7 +169,7 @@ func parseStates(names []string, allowed string) ([]pb.State, error) {
 	for _, name := range names {
 		some, ok := jsonform.States[strings.ToLower(name)]
 		if !ok {
-			return nil, usageErrorf("--state: must be one of %s, got %q", allowed, name)
+			return nil, usageErrorf("--state must be one of %s, got %q", allowed, name)
 		}
 		states = append(states, some...)
 	}

@@ -143,7 +143,7 @@ func (f *submitFlags) request(stdin io.Reader, changed func(flag string) bool) (
 func parseWait(text string) (pb.Wait, error) {
 	wait, ok := pb.Wait_value[strings.ToUpper(text)]
 	if !ok {
-		return 0, usageErrorf("--wait: decided or completed, got %q", text)
+		return 0, usageErrorf("--wait must be decided or completed, got %q", text)
 	}
 	return pb.Wait(wait), nil
 }
@@ -182,7 +182,7 @@ func readRequest(name string, r io.Reader) (*pb.SubmitRequest, error) {
 		return nil, fmt.Errorf("--file %s: read: %w", name, err)
 	}
 	if len(content) > rpc.MaxRequestBytes {
-		return nil, usageErrorf("--file %s: at most %d bytes", name, rpc.MaxRequestBytes)
+		return nil, usageErrorf("--file %s must not exceed %d bytes", name, rpc.MaxRequestBytes)
 	}
 	req, err := jsonform.ParseSubmit(content)
 	return req, usageError(prefixed("--file "+name, err))

@@ -52,9 +52,9 @@ jsonl, each event is a separate object.`,
 		case err != nil:
 			return nil, err
 		case w.untilFinished && req.GetId() == "":
-			return nil, usageErrorf("--until-finished: requires a transaction ID")
+			return nil, usageErrorf("--until-finished requires a transaction ID")
 		case w.timeout < 0:
-			return nil, usageErrorf("--timeout: must be at least 0, got %s", w.timeout)
+			return nil, usageErrorf("--timeout must not be negative, got %s", w.timeout)
 		case w.untilFinished: // filter locally, so that the final state always arrives
 			w.shown, req.States, req.Existing = req.States, nil, true
 		}
@@ -107,7 +107,7 @@ func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchReque
 		case pb.Outcome_ABORT:
 			return abortError(w.last)
 		}
-		return rpc.Errorf(rpc.ReasonMayHaveCommitted, "transaction %s may have committed in a lost history; see 'concordat tx explain %[1]s'", req.GetId())
+		return rpc.Errorf(rpc.ReasonMayHaveCommitted, "transaction %s may have committed in a lost part of the log; see 'concordat tx explain %[1]s'", req.GetId())
 	}
 	if w.token != "" {
 		fmt.Fprint(w.app.stderr, line("To continue from here: --resume %s", w.token))

@@ -84,32 +84,32 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 	}
 	if len(freed) > 0 {
 		slices.Sort(freed)
-		e.Summary = "its caller did not submit it in time, so its branches at " + strings.Join(slices.Compact(freed), ", ") + " were rolled back. Their locks are free."
+		e.Summary = "the caller did not request the commit in time, so the branches at " + strings.Join(slices.Compact(freed), ", ") + " were rolled back. Their locks have been released."
 		return e
 	}
 	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
-		"its application has rolled it back, or it finished so long ago that it was forgotten. " +
-		"If its caller allows one-phase commit, it may also have committed without a record: then only the data tell, and an abort proves nothing."
+		"the application rolled it back, or it finished so long ago that its record has expired. " +
+		"If the caller allows one-phase commit, it may also have committed without a record. In that case, check your data: a successful abort proves nothing."
 	e.offer("abort", "concordat tx abort "+id, "To make sure that it never begins, abort it:")
 	e.advise("concordat tx watch "+id+" --timeout 1m", "To wait until it is submitted:")
-	e.advise("", "If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once.")
+	e.advise("", "If you submitted it and know the original --since, submit it again with the same id, content and --since. It will run at most once.")
 	return e
 }
 
 // explainLost explains an id for which the leader returned MAY_HAVE_COMMITTED.
 func explainLost(id string, err *rpc.Error) *Explanation {
 	e := newExplanation(id, pb.State_STATE_MAY_HAVE_COMMITTED.String())
-	e.Summary = "the outcome is unknown. It may have committed in a history that the cluster no longer has."
-	e.advise("", "Look for its effects in the data of its participants. Until then, do not submit its work under a new id: it could be applied twice.")
+	e.Summary = "the outcome is unknown. The transaction may have committed in a part of the log that the cluster has lost."
+	e.advise("", "Check the participants' data for the transaction's effects. Until you have done so, do not resubmit the work under a new id, because it could be applied twice.")
 	if silent := err.Details[rpc.DetailSilent]; silent != "" {
 		e.advise("concordat participants list", "It may be prepared at %s, which did not answer. To see why:", strings.ReplaceAll(silent, ",", ", "))
 	}
 	holders := err.Details[rpc.DetailPreparedAt]
 	if holders == "" {
-		e.Summary += " No participant that answered holds a prepared branch of it."
+		e.Summary += " None of the participants that responded holds a prepared branch for it."
 		return e
 	}
-	e.Summary += " It is prepared at " + strings.ReplaceAll(holders, ",", ", ") + " and waits for an operator."
+	e.Summary += " It is prepared at " + strings.ReplaceAll(holders, ",", ", ") + " and is waiting for an operator."
 	for name := range strings.SplitSeq(holders, ",") {
 		e.PreparedAt = append(e.PreparedAt, name)
 		e.addEvent("vote", nil, "%s prepared a branch, which keeps its locks", name)
@@ -133,19 +133,19 @@ func (e *Explanation) describeRuns(censuses []Census) {
 	switch {
 	case len(holders) == 0:
 	case len(e.PreparedAt) > 0:
-		e.advise("", "Commit a run only if a marker in one of its databases names that run. The effects may be those of another run of the id.")
+		e.advise("", "Commit a run only if a marker in one of its databases names that run. Any effects that you find may come from a different run with the same id.")
 	case e.State == Unknown:
 		e.PreparedAt = slices.Compact(holders)
 		e.Summary = "the transaction has not been submitted. Its application has prepared branches at " + strings.Join(e.PreparedAt, ", ") + ", which keep their locks."
 		e.Advice = nil
-		e.advise("", "Nothing needs to be done: unless the application submits them, the agents roll them back at the run's timeout, at most 60 s after they were prepared.")
-		e.advise("concordat participants prepared "+e.PreparedAt[0], "If they stay longer, check that the agent runs and reaches the nodes, and whether they need an operator:")
+		e.advise("", "No action is needed. Unless the application commits, the agents roll the branches back when the run times out, at most 60 s after they were prepared.")
+		e.advise("concordat participants prepared "+e.PreparedAt[0], "If the branches remain after that, check that the agent is running and can reach the nodes. To see whether they need an operator:")
 	}
 }
 
 // offerDecision adds the two ways to replace a lost decision.
 func (e *Explanation) offerDecision() {
-	e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
+	e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If the client was told COMMIT, or the transaction's effects are visible at any participant:")
 	e.offer("decide-abort", "concordat tx resolve "+e.ID+" --abort", "Otherwise, after checking all participants:")
 }
 
@@ -159,14 +159,14 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 	case t.GetState() == pb.State_STATE_COMMITTED && t.GetAttempt() == nil:
 		e.Summary = "COMMITTED by an operator, after the cluster lost its record of the transaction."
 		e.addEvent("decision", t.GetDecidedAt(), "an operator decided: COMMIT")
-		e.advise("concordat participants prepared --needs-operator", "To check that none of its branches still waits:")
+		e.advise("To check that none of its branches is still waiting:", "To check that none of its branches still waits:")
 	case t.GetState() == pb.State_STATE_ABORTED && t.GetAttempt() == nil:
-		e.Summary = "ABORTED: the id was aborted while the log had no transaction with it, and cannot be used."
+		e.Summary = "ABORTED: the id was aborted before the log contained a transaction for it, and can no longer be used."
 		e.addEvent("decision", t.GetDecidedAt(), "aborted: %s", ReasonText(t.GetReason()))
 		e.adviseFinished(t)
 	case t.GetState() == pb.State_STATE_PREPARING && f.mayLackDecision(t):
 		e.describePast(t, f.details)
-		e.Summary = "PREPARING in a restored log. It may have committed in the lost history, so it waits for an operator."
+		e.Summary = "PREPARING in a restored log. The transaction may have committed in the lost part of the log, so an operator must decide it."
 		e.offerDecision()
 	case Finished(t):
 		e.describePast(t, f.details)
@@ -203,11 +203,11 @@ func (e *Explanation) offer(action, command, text string) {
 // settledTexts holds the timeline text for each way in which a branch can be settled.
 var settledTexts = map[pb.Settled]string{
 	pb.Settled_SETTLED_DONE:       "%s has applied the decision",
-	pb.Settled_HEURISTIC_COMMIT:   "%s was COMMITTED by hand, against or before the decision",
-	pb.Settled_HEURISTIC_ROLLBACK: "%s was ROLLED BACK by hand or by its database, against or before the decision",
+	pb.Settled_HEURISTIC_COMMIT:   "%s was COMMITTED by hand, either before the decision or contrary to it",
+	pb.Settled_HEURISTIC_ROLLBACK: "%s was ROLLED BACK by hand or by its database, either before the decision or contrary to it",
 	pb.Settled_HEURISTIC_HAZARD:   "%s has no trace of the branch that it should have committed",
 	pb.Settled_LOST:               "%s has LOST its branch in a failover or restore of its database",
-	pb.Settled_GIVEN_UP:           "%s was given up by an operator: whether it applied the decision is not known",
+	pb.Settled_GIVEN_UP:           "%s was given up by an operator, and may not have applied the decision",
 }
 
 // describePast fills the timeline.
@@ -232,9 +232,9 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 		case b.GetVote() == pb.Vote_VOTE_ABORTED:
 			e.addEvent("vote", nil, "%s voted ABORTED: %s", name, dash(ReasonText(b.GetReason())))
 		case t.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED:
-			e.addEvent("vote", nil, "%s had not voted when it was decided", name)
+			e.addEvent("vote", nil, "%s had not voted when the decision was made", name)
 		case notAsked(t, b):
-			e.addEvent("vote", nil, "%s is asked later: another participant votes first", name)
+			e.addEvent("vote", nil, "%s will be asked to prepare after another participant has voted", name)
 		}
 	}
 	position := IfSet(" at log index %d", details.GetDecisionIndex())
@@ -348,16 +348,16 @@ func (e *Explanation) unfinishedSummary(t *pb.TransactionResponse, now time.Time
 	case len(names) == 0:
 		return state + ". Every vote is in; the decision is being logged."
 	}
-	return state + ". It is not decided: " + who + " yet to vote. It aborts if a vote is still missing at its timeout."
+	return state + ". There is no decision yet: " + who + " yet to vote. The transaction will abort if a vote is still missing when it times out."
 }
 
 func finishedSummary(t *pb.TransactionResponse) string {
 	state := StateName(t.GetState())
 	switch {
 	case t.GetNeedsOperator():
-		return state + ", but possibly not as decided everywhere. It is retained until an operator has checked the data."
+		return state + ", but some participants may not have applied the decision. The transaction is retained until an operator has checked the data."
 	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE:
-		return state + ", but possibly not as decided everywhere (" + HeuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
+		return state + ", but some participants may not have applied the decision (" + HeuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		return "COMMITTED everywhere."
 	}
@@ -375,7 +375,7 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
 				"%s has not registered since the restore. Restart it with this cluster in --nodes. If it does not register itself:", m.Participant)
 		case p.GetDatabase() != nil && !p.GetDatabase().GetAdmitted():
-			e.advise("concordat alerts list", "The database of %s has restarted or failed over, and the cluster has not admitted it yet. If that lasts:", m.Participant)
+			e.advise("concordat alerts list", "The database of %s has restarted or failed over, and the cluster has not admitted it yet. If this persists:", m.Participant)
 		case !p.GetReachable():
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
 				"%s does not respond at %s. Check that it is running and that the nodes can reach it. If it has moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))
@@ -383,16 +383,16 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 	}
 	switch {
 	case t.GetState() == pb.State_STATE_PREPARING:
-		e.advise("concordat tx watch "+e.ID, "Nothing needs to be done: it will be decided by its timeout at the latest. To watch it:")
+		e.advise("concordat tx watch "+e.ID, "No action is needed. The transaction will be decided when it times out, if not sooner. To watch it:")
 		e.offer("abort", "concordat tx abort "+e.ID, "To abort it now:")
 	case len(e.Waiting) == 0:
-		e.advise("", "Nothing needs to be done: every branch has answered.")
+		e.advise("", "No action is needed. Every branch has responded.")
 	default:
 		e.offer("retry", "concordat tx retry "+e.ID, "The leader retries within 2 s after a participant recovers. To retry now:")
 		for _, m := range e.Waiting {
 			e.Advice = append(e.Advice, Advice{
 				Action: "give-up", Participant: m.Participant, Command: "concordat tx resolve " + e.ID + " --give-up " + m.Participant + " --reason TEXT",
-				Text: fmt.Sprintf("Only if %s is permanently lost, stop waiting for it. Its data may then disagree with the decision.", m.Participant),
+				Text: fmt.Sprintf("Stop waiting for %s only if it is permanently lost. Its data may then be inconsistent with the decision.", m.Participant),
 			})
 		}
 	}
@@ -400,22 +400,22 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 
 // abortAdvice holds the advice for each abort reason.
 var abortAdvice = map[pb.Reason_Code]string{
-	pb.Reason_CONDITION:   "A condition of its payload did not hold. Nothing was changed; another transaction may be submitted.",
-	pb.Reason_CONFLICT:    "Other transactions held a lock that it needs until its deadline, or a database has failed over. Submit it again under a new id.",
+	pb.Reason_CONDITION:   "A condition in the payload was not met. Nothing was changed, and you can submit another transaction.",
+	pb.Reason_CONFLICT:    "The transaction could not acquire a lock before its deadline, or a database failed over. Submit it again under a new id.",
 	pb.Reason_TIMEOUT:     "A participant did not vote in time. Check whether it is down or slow, then submit again under a new id, possibly with a longer --timeout.",
 	pb.Reason_FAILED:      "The participant failed; see its log. Fix the cause, then submit again under a new id.",
 	pb.Reason_INVALID:     "The participant does not understand the payload. Correct it, then submit it under a new id.",
 	pb.Reason_REQUESTED:   "A client or operator requested the abort. The same work may be submitted under a new id.",
 	pb.Reason_MISMATCH:    "The participant has a different payload for this id. Submit under a new id.",
-	pb.Reason_SUPERSEDED:  "The participant had rolled the attempt back. Submit again under a new id.",
+	pb.Reason_SUPERSEDED:  "The participant had already rolled back this attempt. Submit again under a new id.",
 	pb.Reason_INCARNATION: "The participant's data is not the registered incarnation. Check that the data is complete, accept it, then submit again under a new id.",
 	pb.Reason_EXHAUSTED:   "The participant was at capacity. Submit again later under a new id.",
 	pb.Reason_CONSTRAINT:  "The payload violates a constraint of the participant's data. Nothing was changed; correct it, then submit it under a new id.",
 	pb.Reason_UNSUPPORTED: "The payload uses an operation that is not allowed in a branch. Correct it, then submit it under a new id.",
-	pb.Reason_APPLICATION: "The participant's application refused. Nothing was changed; the message says why.",
+	pb.Reason_APPLICATION: "The participant's application rejected the request. Nothing was changed; see the message for the reason.",
 }
 
-const nothingToDo = "Nothing needs to be done. During the retention period, submitting the same id returns the same outcome."
+const nothingToDo = "No action is needed. During the retention period, submitting the same id returns the same outcome."
 
 func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 	switch {

@@ -20,11 +20,11 @@ func (e *Explanation) describeLosses(t *pb.TransactionResponse) {
 	}
 	where := strings.Join(participants, ", ")
 
-	e.Summary = "The decision is COMMIT, but " + where + " has LOST its part in a failover or restore, so the databases disagree."
+	e.Summary = "The decision is COMMIT, but " + where + " has LOST its part in a failover or restore, so the databases are inconsistent."
 	e.Advice = nil
 	for _, participant := range participants {
-		e.advise("concordat participants lost-commits "+participant, "To see all that %s has lost, and whether it waits for an operator:", participant)
+		e.advise("concordat participants lost-commits "+participant, "To list all the commits that %s has lost, and see whether it is waiting for an operator:", participant)
 	}
-	e.advise("", "Repeat the writes at %s, or undo those of the other branches. Concordat does not know them; the application's log may, under this id.", where)
-	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the loss is accepted and the data is correct, take it off the list:")
+	e.advise("", "Redo the writes at %s, or undo the other branches. Concordat does not know what was written, so search the application's log for this id.", where)
+	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once you have accepted the loss and repaired the data, remove the transaction from the list:")
 }

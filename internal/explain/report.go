@@ -101,80 +101,80 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	return out
 }
 
-// failures describes each kind of failure. cause follows "because of".
+// failures describes each kind of failure. cause is a clause in the past tense, such as "a deadlock occurred".
 var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	pb.Report_FAILURE_UNSPECIFIED: {
-		"a failure of unknown kind",
+		"an unknown failure occurred",
 		"See the error that the transaction returned to the application.",
 	},
 	pb.Report_APPLICATION_ERROR: {
-		"an error that its function returned, for instance when a service refused a call",
-		"Concordat does not get the text of that error or exception, which may contain personal data. Only the caller has it: look in its output or log. " +
-			"To find it there, log this id with the error: it is CurrentID in Go, currentId in Java and TypeScript, and current_id in Python.",
+		"the application returned an error",
+		"Look for the error or exception in the caller's output or log. Concordat does not receive its text, which may contain personal data. " +
+			"To make errors easy to find, log the transaction id with them: use CurrentID in Go, currentId in Java and TypeScript, or current_id in Python.",
 	},
 	pb.Report_DEADLOCK: {
-		"a deadlock",
-		"Two transactions waited for each other's locks, and the database ended this one. A retry usually succeeds. To avoid the deadlock, " +
+		"a deadlock occurred",
+		"Two transactions waited for each other's locks, and the database aborted this one. A retry usually succeeds. To avoid the deadlock, " +
 			"lock rows in the same order everywhere. PostgreSQL's log, or SHOW ENGINE INNODB STATUS, shows the statements.",
 	},
 	pb.Report_LOCK_TIMEOUT: {
-		"a lock timeout",
-		"It waited too long for a lock or a pooled connection. This is also how a deadlock across two databases ends. " +
+		"a lock timeout occurred",
+		"The transaction waited too long for a lock or a pooled connection. A deadlock across two databases also appears as a lock timeout. " +
 			"Call services and lock rows in the same order everywhere, keep transactions short, and check the size of the pool.",
 	},
 	pb.Report_SERIALIZATION_FAILURE: {
-		"a serialization failure",
+		"a serialization failure occurred",
 		"A concurrent transaction changed data that this one had read. That is normal at REPEATABLE READ and SERIALIZABLE, so allow retries. " +
-			"For a popular row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing.",
+			"For a frequently updated row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing.",
 	},
 	pb.Report_LOST_HOLD: {
-		"a lost hold",
+		"a hold was lost",
 		"A service kept its database transaction open between calls, and a later call did not find it. After a restart or a deployment, a retry succeeds. " +
-			"If it keeps happening, let the load balancer hash the header Concordat-Run, and check that no two services have the same name.",
+			"If this keeps happening, configure the load balancer to hash on the Concordat-Run header, and check that no two services share a name.",
 	},
 	pb.Report_OTHER_CONFLICT: {
-		"a conflict",
-		"A retry may succeed. For example, a service had no free thread, or PostgreSQL had reached max_prepared_transactions. The application's error has the details.",
+		"a conflict occurred",
+		"A retry may succeed. Typical causes are a service with no free threads, or PostgreSQL reaching max_prepared_transactions. See the application's error for details.",
 	},
 	pb.Report_SECOND_CALL: {
-		"a second call",
-		"Two calls used one database. Each had its own transaction there, so the second would not have seen the work of the first. If both go to one service, " +
-			"turn on the transaction's option 'hold'. If two services share the database, or one calls back, let a single service do that work. " +
-			"A client or proxy may also have repeated a call after a timeout. The application's error has the details.",
+		"a second call used the same database",
+		"Each call runs in its own database transaction, so the second call would not have seen the first call's writes. If both calls go to the same service, " +
+			"enable the transaction's 'hold' option. If two services share the database, or one calls back into the other, move that work into a single service. " +
+			"A client or proxy may also have retried a call after a timeout. See the application's error for details.",
 	},
 	pb.Report_MISSING_RECEIPT: {
-		"a call that did not join the transaction",
-		"That service may have committed its writes outside the transaction: check its data. Add Concordat's middleware to it, " +
-			"and let proxies and API gateways pass the headers Concordat-Transaction and Concordat-Receipts. A cache must not answer a request with the first.",
+		"a call returned no receipt",
+		"The service may have committed its writes outside the transaction, so check its data. Add Concordat's middleware to the service, and make sure that proxies " +
+			"and API gateways forward the Concordat-Transaction and Concordat-Receipts headers. Requests with Concordat-Transaction must not be served from a cache.",
 	},
 	pb.Report_ROLLBACK_ONLY: {
-		"something that forbids a commit",
-		"Either the caller or a service asked for the rollback, with SetRollbackOnly (setRollbackOnly, set_rollback_only) or by failing in a nested " +
-			"transaction function, or its code did something that cannot be part of the transaction, such as sending COMMIT itself. " +
-			"A retry does not help. The application's error names the cause and the remedy.",
+		"the run was marked rollback-only",
+		"The caller or a service called SetRollbackOnly (setRollbackOnly, set_rollback_only), failed in a nested " +
+			"transaction function, or did something that is not allowed in a distributed transaction, such as sending its own COMMIT. " +
+			"Retrying will not help. The application's error explains the cause and how to fix it.",
 	},
 	pb.Report_RUN_TIMEOUT: {
-		"a timeout",
+		"the timeout expired",
 		"The transaction's function took longer than its timeout, which is 10 s by default and at most 60 s. Move slow work out of it, or raise the timeout.",
 	},
 	pb.Report_CANCELED: {
-		"a cancellation",
+		"the run was canceled",
 		"The application canceled the transaction, for example because its own client had disconnected or its deadline had passed. " +
 			"In development, 'concordat dev check-rollback' also cancels transactions.",
 	},
 	pb.Report_CLUSTER_ERROR: {
-		"an error of the cluster",
-		"The cluster rejected a request or did not answer. The application's error has the reason, and 'concordat doctor' checks the cluster.",
+		"a request to the cluster failed",
+		"The cluster rejected a request or did not respond. See the application's error for the reason, and run 'concordat doctor' to check the cluster.",
 	},
 	pb.Report_UNAVAILABLE: {
-		"a database or service that could not take part",
-		"A database could not be reached, or refused to begin or prepare a branch: 'concordat doctor' checks the databases. Or a service did not answer, " +
-			"or refused the call because of its route's options or its CONCORDAT_SIGNING_KEYS. The application's error has the details.",
+		"a database or service was unavailable",
+		"A database may have been unreachable, or refused to begin or prepare a branch; run 'concordat doctor' to check. Otherwise, a service did not respond, " +
+			"or rejected the call because of its route options or its CONCORDAT_SIGNING_KEYS. See the application's error for details.",
 	},
 	pb.Report_ABANDONED: {
-		"a caller that left a prepared branch",
-		"The caller neither committed nor rolled back before the run's timeout: it has probably crashed, been killed or lost the connection to the cluster. " +
-			"The agents roll back all branches of the run. Look in the caller's log.",
+		"the caller abandoned a prepared branch",
+		"The caller neither committed nor rolled back before the run timed out. It probably crashed, was killed, or lost its connection to the cluster. " +
+			"The agents roll back all of the run's branches. Check the caller's log for the cause.",
 	},
 }
 
@@ -193,14 +193,14 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	case isRolledBack && report.GetFailure() == pb.Report_ABANDONED:
 		e.State = RolledBack
 		if agentsRemember := len(e.Timeline) > 0; !agentsRemember { // otherwise the summary names the branches
-			e.Summary = "its caller did not submit it in time, so it was rolled back."
+			e.Summary = "the caller did not request the commit in time, so the transaction was rolled back."
 		}
 		e.addEvent("finish", t.GetEndedAt(), "the agent of %s found a branch that had outlived its timeout; the id can be used again", report.GetParticipant())
 		e.Advice = nil
 	case isRolledBack:
 		e.State = RolledBack
-		e.Summary = "its caller reports that it rolled back because of " + cause + "." +
-			IfSet(" The work that it had prepared in %s is undone.", strings.Join(t.GetParticipants(), ", ")) +
+		e.Summary = cause + ", so the transaction rolled back." +
+			IfSet(" The work prepared in %s was undone.", strings.Join(t.GetParticipants(), ", ")) +
 			IfSet(" The service %s.", e.Interactive.lastFailedCall())
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id can be used again")
 		e.Advice = nil
@@ -209,7 +209,7 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 		e.Advice = nil
 		return
 	case report.GetFailure() != pb.Report_FAILURE_UNSPECIFIED:
-		e.Summary += " An earlier run rolled back because of " + cause + "."
+		e.Summary += " An earlier run rolled back because " + cause + "."
 	default:
 		return
 	}

@@ -19,14 +19,14 @@ func (e *Explanation) describeSplits(splits []string) {
 	for _, split := range splits {
 		participant, branch, _ := strings.Cut(split, "=")
 		participants = append(participants, participant)
-		e.addEvent("delivery", nil, "%s has COMMITTED the branch %s, which had to roll back", participant, branch)
+		e.addEvent("delivery", nil, "%s has COMMITTED the branch %s, which should have rolled back", participant, branch)
 	}
 	where := strings.Join(slices.Compact(participants), ", ")
 
 	e.State = Split
-	e.Summary = "a branch at " + where + " has committed although it had to roll back, so the databases may disagree."
+	e.Summary = "a branch at " + where + " committed although it should have rolled back, so the databases may be inconsistent."
 	e.Advice = nil
-	e.advise("", "Undo the writes of that branch at %s. Concordat does not know them; the application's log may, under this id.", where)
-	e.advise("", "Find out who has committed it: search the database's log for COMMIT PREPARED or XA COMMIT with the branch's name.")
-	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, end the alert:")
+	e.advise("", "Undo that branch's writes at %s. Concordat does not know what was written, so search the application's log for this id.", where)
+	e.advise("", "To find out who committed the branch, search the database's log for COMMIT PREPARED or XA COMMIT with the branch's name.")
+	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, clear the alert:")
 }

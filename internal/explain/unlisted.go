@@ -14,10 +14,10 @@ func (e *Explanation) describeUnlisted(participants []string) {
 	for _, participant := range participants {
 		e.addEvent("delivery", nil, "%s was told to roll back a branch that the caller had not submitted", participant)
 	}
-	e.Summary += " A further branch at " + strings.Join(participants, ", ") + " is rolled back, because its receipt did not reach the caller."
+	e.Summary += " An additional branch at " + strings.Join(participants, ", ") + " is rolled back, because its receipt did not reach the caller."
 
 	e.Advice = slices.DeleteFunc(e.Advice, func(a Advice) bool { return a.Text == nothingToDo })
-	e.advise("", "That is right if a call of this transaction has failed or timed out, and the application has continued without it. "+
-		"Otherwise a proxy has repeated a request, or a gateway or handler has copied the header Concordat-Transaction to another one, whose writes are then lost. "+
+	e.advise("", "This is expected if one of the transaction's calls failed or timed out and the application continued without it. "+
+		"Otherwise, a proxy retried a request, or a gateway or handler copied the Concordat-Transaction header to another request, whose writes are now lost. "+
 		"Look for this id in the log of the service that uses that database.")
 }

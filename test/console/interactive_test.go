@@ -51,7 +51,7 @@ func TestInteractive(t *testing.T) {
 	p.until(`!document.body.textContent.includes('refund')`)
 
 	p.press(`a[title="trip-5"]`)
-	p.shows("COMMITTED everywhere. An earlier run rolled back because of a deadlock at seats.", "swap seats", "in the same order")
+	p.shows("COMMITTED everywhere. An earlier run rolled back because a deadlock occurred at seats.", "swap seats", "in the same order")
 	p.visit("transaction?id=trip-3", "Rolled back", "add luggage", "option 'hold'")
 	p.inspect("rolled-back")
 

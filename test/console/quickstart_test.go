@@ -36,8 +36,8 @@ func TestQuickstart(t *testing.T) {
 	p.inspect("quickstart")
 
 	p.press("tbody a")
-	p.shows(rolledBack, "because of an error that its function returned, for instance when a service refused a call.",
-		"The work that it had prepared in payments is undone.", "Databasespayments", "Concordat does not get the text")
+	p.shows(rolledBack, "The application returned an error, so the transaction rolled back.",
+		"The work prepared in payments was undone.", "Databasespayments", "Concordat does not receive its text")
 	p.shows("The service seats answered 409.", "payments200", "seats409")
 	p.inspect("quickstart-rollback")
 

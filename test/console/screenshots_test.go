@@ -44,7 +44,7 @@ func TestScreenshots(t *testing.T) {
 		p := open(t, link)
 		p.shows("The cluster is healthy", "Rolled back", "Committed")
 		p.press("tbody a")
-		p.shows("is undone")
+		p.shows("was undone")
 		save(p, "rollback.png", 550)
 	})
 	t.Run("failover", func(t *testing.T) {

@@ -38,7 +38,7 @@ func TestViews(t *testing.T) {
 	p.inspect("sign-in")
 	f.signIn(p, "operator/ann")
 	for _, view := range [][]string{
-		{"overview", "No response from payments", "Leader", "Disk used", "In doubt1", "undelivered",
+		{"overview", "No response from payments", "Leader", "Disk used", "Settling1", "undelivered",
 			"booking-42Committingpayments, seats", "sold-outAbortedseatsCONDITION at seats"},
 		{"transactions", "Waiting for payments", "CONDITION at seats"},
 		{"participants", "Unreachable", "Healthy"},
@@ -58,7 +58,7 @@ func TestViews(t *testing.T) {
 	p.do(chromedp.KeyEvent("\x1b"))
 
 	p.visit("overview")
-	p.until(plotted+" && "+plotted, "In doubt", "Oldest")
+	p.until(plotted+" && "+plotted, "Settling", "Oldest")
 	p.press("summary")
 	eval[bool](p, `import('./dom.js').then((m) => (m.redraw(), new Promise(requestAnimationFrame))).then(() => true)`)
 	p.until(`document.querySelector('details[open] h3')`)
@@ -175,10 +175,10 @@ func TestOrphans(t *testing.T) {
 	p.shows("Orphaned branches", "booking-7", "Holds locks")
 	abandon("b", time.Second) // its timeout ends the whole run
 	p.until(`!document.body.textContent.includes('Holds locks')`)
-	p.shows("Locks freed", "its caller did not submit it")
+	p.shows("Locks freed", "the caller never requested the commit")
 	p.visit("participant?name=payments", "Locks freed", "No prepared branches")
 	p.inspect("orphans")
-	p.visit("transaction?id=booking-7", "Their locks are free")
+	p.visit("transaction?id=booking-7", "Their locks have been released")
 }
 
 // Ids, reasons and results are text, whatever they contain. This test also covers a node with --insecure.

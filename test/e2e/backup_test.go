@@ -138,7 +138,7 @@ func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 		return []string{"cluster", "restore", file, "--id", "n2", "--data-dir", dir, "--credentials", credentials}
 	}
 	expectFailure(t, 1, restore(leaked.Path()), leaked.Self().Serial(), "is revoked", "concordat cert issue node n2")
-	expectFailure(t, 2, restore(c.Credentials.File(auth.Admin)), "specify the file of node/n2")
+	expectFailure(t, 2, restore(c.Credentials.File(auth.Admin)), "must name the file for node/n2")
 
 	_, err = c.Credentials.Issue(request)
 	must(t, err)

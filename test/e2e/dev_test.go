@@ -171,7 +171,7 @@ func TestDev(t *testing.T) {
 	expectAll(t, first.submit("b", insertItem, "pg"), "--allow-sql")
 	expectAll(t, first.shell(`curl -sS --cacert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`), "UNAUTHENTICATED")
 	expectAll(t, first.shell("curl -sSf "+first.Console), "<title>")
-	launchDev(t, dir).expectExit("another 'concordat dev' runs in " + dir)
+	launchDev(t, dir).expectExit("another 'concordat dev' is running in " + dir)
 
 	t.Log("a restart keeps addresses and data")
 	const firstEphemeralPort = 32768

@@ -88,8 +88,8 @@ func TestOperatorSeesARun(t *testing.T) {
 	}
 	expectAll(t, operate("participants prepared"), "bank: 2 prepared", "OURS", "OTHER_PARTICIPANT", "transfer-1:firstrun:concordat.")
 	expectAll(t, operate("tx explain transfer-1"), "has not been submitted", "run firstrun has prepared a branch at shop")
-	expectAll(t, operate("tx resolve transfer-1 --abort --run firstrun"), "--run needs --commit and one ID")
-	expectAll(t, operate("tx resolve transfer-1 other --commit --run firstrun"), "--run needs --commit and one ID")
+	expectAll(t, operate("tx resolve transfer-1 --abort --run firstrun"), "--run requires --commit and exactly one ID")
+	expectAll(t, operate("tx resolve transfer-1 other --commit --run firstrun"), "--run requires --commit and exactly one ID")
 	expectAll(t, operate("tx resolve transfer-1 --commit --run short --reason test"), "8 to 15 of", `"short"`) // the node gets the run
 
 	expectAll(t, d.shell(submit), committed)

@@ -241,7 +241,7 @@ func (s *system) wantShownAsLost(id string) {
 		s.t.Errorf("tx get does not show that bank has lost its branch:\n%s", out)
 	}
 
-	if out := s.run("tx", "explain", id); !strings.Contains(out, "LOST") || strings.Contains(out, "Nothing needs to be done") {
+	if out := s.run("tx", "explain", id); !strings.Contains(out, "LOST") || strings.Contains(out, "No action is needed") {
 		s.t.Errorf("tx explain does not say that a branch is lost:\n%s", out)
 	}
 }

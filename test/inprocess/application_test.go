@@ -269,7 +269,7 @@ func TestRunsThatDoNotCommit(t *testing.T) {
 			}
 			env.waitUntil("the rollbacks are explained", func() bool {
 				e, err := explain.Transaction(env.ctx(), env.client, r.id, true)
-				return err == nil && strings.HasSuffix(e.Summary, "at bank, shop were rolled back. Their locks are free.")
+				return err == nil && strings.HasSuffix(e.Summary, "at bank, shop were rolled back. Their locks have been released.")
 			})
 		})
 		env.step("a PREPARING run is not refused, and commits only what it lists", func() {
@@ -291,7 +291,7 @@ func TestRunsThatDoNotCommit(t *testing.T) {
 			e, err := explain.Transaction(env.ctx(), env.client, r.id, false)
 			env.must(err)
 			counted := env.metric(0, "concordat_unlisted_branches_total", "bank")
-			if counted != 1 || !strings.Contains(e.Summary, "A further branch at bank") || len(e.Advice) != 1 || !strings.Contains(e.Advice[0].Text, "copied the header") {
+			if counted != 1 || !strings.Contains(e.Summary, "An additional branch at bank") || len(e.Advice) != 1 || !strings.Contains(e.Advice[0].Text, "copied the Concordat-Transaction header") {
 				t.Errorf("%v are counted, and the explanation is %+v", counted, e)
 			}
 		})

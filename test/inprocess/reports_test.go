@@ -122,14 +122,14 @@ func TestReportsNameTheirDatabases(t *testing.T) {
 			env.must(env.report(caller, "deadlock", &pb.Report{Failure: pb.Report_DEADLOCK, Participant: "bank"}))
 			env.must(env.report(caller, "unprepared", declined))
 
-			want("declined", "a service refused a call. The work that it had prepared in bank, shop is undone.", "bank", "shop")
-			want("deadlock", "a deadlock at bank. The work that it had prepared in shop is undone.", "bank", "shop")
-			want("unprepared", "a service refused a call.")
+			want("declined", "the application returned an error, so the transaction rolled back. The work prepared in bank, shop was undone.", "bank", "shop")
+			want("deadlock", "a deadlock occurred at bank, so the transaction rolled back. The work prepared in shop was undone.", "bank", "shop")
+			want("unprepared", "the application returned an error, so the transaction rolled back.")
 		})
 		env.step("the Release of another caller does not count", func() {
 			release("web-1", "bank")
 			env.must(env.report(env.tenant("web", 0), "web-1", declined))
-			want("web-1", "a service refused a call.")
+			want("web-1", "the application returned an error, so the transaction rolled back.")
 		})
 	})
 }

@@ -29,7 +29,7 @@ func ReadFile(file string, log hclog.Logger) (map[string]agent.Spec, error) {
 		return nil, fmt.Errorf("--databases-file: %w", err)
 	} else if err != nil {
 		line := strings.Replace(yamlLine.FindString(err.Error()), "line ", ":", 1)
-		return nil, fmt.Errorf("%s%s: must be valid YAML that has each database once, as 'NAME:' followed by its indented settings", file, line)
+		return nil, fmt.Errorf("%s%s: must be valid YAML that lists each database once, as 'NAME:' followed by its indented settings", file, line)
 	}
 
 	specs := map[string]agent.Spec{}
@@ -64,7 +64,7 @@ func (s *Spec) decode(file string, entry *yaml.Node) error {
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		switch value := values[key]; {
 		case fields[key] == nil:
-			errs = append(errs, fmt.Errorf("%s:%d: unknown setting; the nearest is %s", file, value.Line, config.Nearest(key, slices.Sorted(maps.Keys(fields)))))
+			errs = append(errs, fmt.Errorf("%s:%d: unknown setting; did you mean %s?", file, value.Line, config.Nearest(key, slices.Sorted(maps.Keys(fields)))))
 		case value.Decode(fields[key]) != nil:
 			errs = append(errs, fmt.Errorf("%s:%d: %s: the value has the wrong type", file, value.Line, key))
 		}
@@ -78,13 +78,13 @@ func (s *Spec) decode(file string, entry *yaml.Node) error {
 func (s *Spec) check() error {
 	switch {
 	case fsm.CheckParticipant("", s.Name) != nil:
-		return errors.New("the name of a database must have 1 to 64 bytes of [a-z0-9-]")
+		return errors.New("a database name must consist of 1 to 64 characters from [a-z0-9-]")
 	case (s.Postgres == "") == (s.MySQL == ""):
 		return fmt.Errorf("%s needs either 'postgres: DSN' or 'mysql: DSN'", s.Name)
 	case s.PasswordFile != "" && s.PasswordEnv != "":
 		return fmt.Errorf("%s has both password-file and password-env; keep one", s.Name)
 	case s.MaxBranches < 1 || s.MaxBranches > 10_000:
-		return fmt.Errorf("max-branches: 1 to 10000, got %d", s.MaxBranches)
+		return fmt.Errorf("max-branches must be between 1 and 10000, got %d", s.MaxBranches)
 	case s.MySQL != "":
 		return CheckMaxConnections("max-connections", s.MaxConnections, agent.MinMySQLConnections)
 	}

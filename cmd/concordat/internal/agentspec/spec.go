@@ -128,13 +128,13 @@ func (s Spec) passwordFromEnv(context.Context) (string, error) {
 		return password, nil
 	}
 	// The name is left out, because an operator may have written the password in its place.
-	return "", errors.New("the variable that password-env names is not set in the node's environment")
+	return "", errors.New("the variable named by password-env is not set in the node's environment")
 }
 
 // CheckMaxConnections validates a setting that may be 0 for the default.
 func CheckMaxConnections(setting string, n, least int) error {
 	if n != 0 && n < least {
-		return fmt.Errorf("%s: at least %d, got %d", setting, least, n)
+		return fmt.Errorf("%s must be at least %d, got %d", setting, least, n)
 	}
 	return nil
 }

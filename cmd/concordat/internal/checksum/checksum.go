@@ -186,8 +186,8 @@ func readRows(ctx context.Context, s session, tables []*Table, options Options) 
 	}
 
 	if len(denied) > 0 {
-		return fmt.Errorf("its user cannot see everything. Restart 'concordat dev' with the DSN of a superuser, "+
-			"or of a role with BYPASSRLS and pg_read_all_data. A table that you --ignore instead is not checked.\n%w", errors.Join(denied...))
+		return fmt.Errorf("the database user cannot read all the data. Restart 'concordat dev' with the DSN of a superuser, "+
+			"or of a role with BYPASSRLS and pg_read_all_data. Alternatively, exclude these tables from the check with --ignore.\n%w", errors.Join(denied...))
 	}
 	return nil
 }

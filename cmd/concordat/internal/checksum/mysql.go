@@ -141,7 +141,7 @@ func (m mySQL) requireDatabaseWideSelect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf("its user cannot see everything, because it lacks SELECT on the whole database; as an administrator, run: GRANT SELECT ON %s.* TO %s;",
+	return fmt.Errorf("the database user cannot read all the data, because it lacks SELECT on the whole database; as an administrator, run: GRANT SELECT ON %s.* TO %s;",
 		myschema.Quote(server.Database), server.User)
 }
 

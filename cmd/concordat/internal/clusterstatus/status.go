@@ -52,7 +52,7 @@ func New(nodes []client.NodeStatus) (*Status, error) {
 		return s, rpc.Errorf(rpc.ReasonUnauthenticated, "%w; check --nodes and --credentials", rejected)
 	}
 	if s.Best == nil {
-		return s, rpc.Errorf(rpc.ReasonUnreachable, "no node responds; start one, or pass other addresses with --nodes: %w", errors.Join(errs...))
+		return s, rpc.Errorf(rpc.ReasonUnreachable, "no node is responding; start one, or pass other addresses with --nodes: %w", errors.Join(errs...))
 	}
 	if s.Best.GetReady() {
 		s.Leader = s.Best.GetNode()
@@ -83,7 +83,7 @@ func (s *Status) Problem() error {
 	case len(clusters) > 1:
 		return rpc.Errorf(rpc.ReasonWrongCluster, "the nodes belong to different clusters: %s; remove the nodes of the wrong one from --nodes", strings.Join(clusters, "; "))
 	case s.Best.GetWaiting() != "":
-		return rpc.Errorf(rpc.ReasonNoLeader, "no node that responds belongs to a cluster")
+		return rpc.Errorf(rpc.ReasonNoLeader, "none of the responding nodes belongs to a cluster")
 	case s.Leader == "":
 		return rpc.Errorf(rpc.ReasonNoLeader, "no transaction can be decided until a majority of the nodes can reach each other")
 	}

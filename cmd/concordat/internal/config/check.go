@@ -24,10 +24,10 @@ func CheckListeners(cmd *cobra.Command) error {
 		address, err := net.ResolveTCPAddr("tcp", f.Value.String())
 		switch advertise := cmd.Flag(prefix + "advertise"); {
 		case err != nil:
-			errs = append(errs, fmt.Errorf("--%s: not a usable host:port: %w", f.Name, err))
+			errs = append(errs, fmt.Errorf("--%s is not a usable host:port: %w", f.Name, err))
 		case advertise == nil, advertise.Value.String() != "":
 		case (address.IP == nil || address.IP.IsUnspecified()) && !unregistered:
-			errs = append(errs, fmt.Errorf("--%s: required because --%s is a wildcard address", advertise.Name, f.Name))
+			errs = append(errs, fmt.Errorf("--%s is required because --%s is a wildcard address", advertise.Name, f.Name))
 		}
 	}
 	return errors.Join(errs...)

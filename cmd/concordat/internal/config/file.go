@@ -34,7 +34,7 @@ func applyFile(cmd *cobra.Command, file string) error {
 		case key == "config", !known && f != nil:
 			errs = append(errs, fmt.Errorf("%s: %s cannot be set in a file; use the flag --%s", source, key, key))
 		case !known:
-			errs = append(errs, fmt.Errorf("%s: unknown setting %q; the nearest is %s", source, key, Nearest(key, slices.Sorted(maps.Keys(all)))))
+			errs = append(errs, fmt.Errorf("%s: unknown setting %q; did you mean %s?", source, key, Nearest(key, slices.Sorted(maps.Keys(all)))))
 		case f == nil && IsDaemon(cmd) && !ofClients:
 			errs = append(errs, fmt.Errorf("%s: %s is not a setting of '%s'", source, key, cmd.CommandPath()))
 		case slices.Contains(own, f) && !f.Changed:
@@ -78,7 +78,7 @@ func setFromYAML(flags *pflag.FlagSet, f *pflag.Flag, source, dir string, value 
 		return set(flags, f, source, values...)
 	}
 	if isList {
-		return fmt.Errorf("%s: %s: must be a list such as [a, b]", source, f.Name)
+		return fmt.Errorf("%s: %s must be a list such as [a, b]", source, f.Name)
 	}
-	return fmt.Errorf("%s: %s: must have one value", source, f.Name)
+	return fmt.Errorf("%s: %s must be a single value", source, f.Name)
 }

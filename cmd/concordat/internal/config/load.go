@@ -35,7 +35,7 @@ func Load(cmd *cobra.Command, getenv func(string) string) error {
 		pattern := annotation(f, secretKey)
 		if pattern != "" && !insecure && SourceOf(f) == "flag" && regexp.MustCompile(pattern).MatchString(f.Value.String()) {
 			errs = append(errs, fmt.Errorf("--%s contains a secret, and every user of this machine can read a command line: "+
-				"set %s instead, or %q in the file of --config", f.Name, VariableOf(f.Name), f.Name))
+				"set %s instead, or %q in the --config file", f.Name, VariableOf(f.Name), f.Name))
 		}
 	}
 	return errors.Join(errs...)
@@ -43,7 +43,11 @@ func Load(cmd *cobra.Command, getenv func(string) string) error {
 
 // typeHelp describes the values of a flag type.
 var typeHelp = map[string]string{
-	"bool": "true or false", "duration": "a duration such as 30s or 1h", "float64": "a number", "int": "a whole number", "uint64": "a whole number",
+	"bool":     "must be true or false",
+	"duration": "must be a duration such as 30s or 1h",
+	"float64":  "must be a number",
+	"int":      "must be a whole number",
+	"uint64":   "must be a whole number",
 }
 
 // set passes values to a flag and records their source.

@@ -124,7 +124,7 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 		return p.GetReachable()
 	})
 	if err != nil {
-		return fmt.Errorf("the node has not reached it: %w", err)
+		return fmt.Errorf("the node could not reach the participant: %w", err)
 	}
 	return nil
 }

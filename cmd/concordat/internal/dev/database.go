@@ -59,7 +59,7 @@ func (d *dev) openResource(ctx context.Context, spec agentspec.Spec) (agent.Stor
 	}
 	id, err := store.Identity(ctx)
 	if other := id.Binding.ClusterID; other != "" && other != d.clusterID {
-		err = fmt.Errorf("its data belong to another cluster, %s: delete %s", other, spec.KVDir)
+		err = fmt.Errorf("its data belongs to another cluster, %s: delete %s", other, spec.KVDir)
 	}
 	if err != nil {
 		return nil, errors.Join(err, store.Close())

@@ -192,7 +192,7 @@ func (d *dev) lockDirectory(ctx context.Context) (_ *flock.Flock, err error) {
 		if d.Command != nil && len(d.databases) > 0 {
 			advice = "wait until it has ended, or give this one its own databases and data directory"
 		}
-		err = fmt.Errorf("another 'concordat dev' runs in %s: %s", d.Dir, advice)
+		err = fmt.Errorf("another 'concordat dev' is running in %s: %s", d.Dir, advice)
 	}
 	return lock, err
 }

@@ -52,9 +52,9 @@ func (o *Options) Add(flag string, values []string) error {
 		name, dsn, _ := strings.Cut(value, "=")
 		switch {
 		case flag == "kv" && fsm.CheckParticipant("", value) != nil:
-			return errors.New("--kv: must be a name of 1 to 64 bytes of [a-z0-9-]")
+			return errors.New("--kv must be a name of 1 to 64 characters from [a-z0-9-]")
 		case flag != "kv" && (fsm.CheckParticipant("", name) != nil || dsn == ""):
-			return fmt.Errorf("--%s: must be NAME=DSN, with a name of 1 to 64 bytes of [a-z0-9-]", flag)
+			return fmt.Errorf("--%s must be NAME=DSN, where NAME consists of 1 to 64 characters from [a-z0-9-]", flag)
 		case o.runs(name):
 			return fmt.Errorf("--%s: two participants have the name %s", flag, name)
 		}

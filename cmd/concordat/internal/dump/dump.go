@@ -91,7 +91,7 @@ type job struct {
 func Write(ctx context.Context, dir string, o Options) (*Manifest, error) {
 	dir = filepath.Clean(dir)
 	if _, err := os.Lstat(dir); err == nil {
-		return nil, fmt.Errorf("%s exists: name a new directory", dir)
+		return nil, fmt.Errorf("%s already exists; specify a new directory", dir)
 	}
 	partial, err := os.MkdirTemp(filepath.Dir(dir), filepath.Base(dir)+".partial-")
 	if err != nil {

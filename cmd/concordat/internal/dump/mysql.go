@@ -54,7 +54,7 @@ func connectMySQL(ctx context.Context, db Database, j *job) error {
 		return err
 	}
 	if !server.MariaDB && strings.Contains(j.Program, "MariaDB") {
-		return errors.New("the server is MySQL, but mysqldump is MariaDB's: put MySQL's first in $PATH")
+		return errors.New("the server is MySQL, but mysqldump comes from MariaDB: put MySQL's mysqldump first in $PATH")
 	}
 	j.source, j.instance = m, instance
 	return nil
@@ -74,7 +74,7 @@ func identifyMySQL(ctx context.Context, cfg *mysql.Config) (server myschema.Serv
 		return server, "", err
 	}
 	if limit != myschema.NoSelectLimit {
-		return server, "", fmt.Errorf("the server's sql_select_limit would cut each table of the dump to %s rows: "+
+		return server, "", fmt.Errorf("the server's sql_select_limit would truncate each table in the dump to %s rows: "+
 			"as an administrator, run SET GLOBAL sql_select_limit = DEFAULT", limit)
 	}
 

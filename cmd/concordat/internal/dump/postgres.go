@@ -28,7 +28,7 @@ type postgres struct {
 
 func connectPostgres(ctx context.Context, db Database, j *job) error {
 	if hasKeyPassword(db.Postgres) {
-		return errors.New("the DSN has sslpassword, which every user of this machine could read in the command line of pg_dump: " +
+		return errors.New("the DSN contains sslpassword, which every user of this machine could read in the command line of pg_dump: " +
 			"move it to a connection service file (~/.pg_service.conf), and name that service in the DSN")
 	}
 	pool, err := pgschema.ParseDSN(db.Postgres)
@@ -48,7 +48,7 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 		return pgschema.WithAdvice(err, config)
 	}
 	if j.instance, err = pgschema.Identify(ctx, p.conn); err != nil {
-		return errors.Join(fmt.Errorf("identify the server, which must have the participant's database: %w", err), p.conn.Close(ctx))
+		return errors.Join(fmt.Errorf("identify the server, which must host the participant's database: %w", err), p.conn.Close(ctx))
 	}
 	j.source = p
 	return nil

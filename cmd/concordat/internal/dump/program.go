@@ -24,7 +24,7 @@ type program struct {
 func newProgram(ctx context.Context, name string, output *os.File, env []string) (_ *program, version string, _ error) {
 	text, err := exec.CommandContext(ctx, name, "--version").Output()
 	if err != nil {
-		return nil, "", fmt.Errorf("install %s in a version that fits the server, and add it to $PATH: %w", name, err)
+		return nil, "", fmt.Errorf("install a version of %s that matches the server, and add it to $PATH: %w", name, err)
 	}
 
 	cmd := exec.CommandContext(ctx, name)

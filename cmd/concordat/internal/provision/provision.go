@@ -43,19 +43,19 @@ func Cluster(dir auth.Directory, ca *auth.CA, nodes []auth.Request) error {
 // ParseNodes parses entries of the form ID=host. The host is the first of a request's hosts.
 func ParseNodes(list []string) (nodes []auth.Request, err error) {
 	if len(list) == 0 || len(list) > 9 {
-		return nil, fmt.Errorf("1 to 9 nodes as ID=host, got %d", len(list))
+		return nil, fmt.Errorf("must list between 1 and 9 nodes as ID=host, got %d", len(list))
 	}
 	for _, text := range list {
 		id, host, found := strings.Cut(strings.TrimSpace(text), "=")
 		if !found {
-			return nil, fmt.Errorf("each must be ID=host, got %q", text)
+			return nil, fmt.Errorf("each entry must be ID=host, got %q", text)
 		}
 		r := auth.Request{Identity: auth.Node.Named(id), Hosts: slices.Concat(WithKubernetesNames(host), auth.LoopbackHosts)}
 		if err := r.Validate(); err != nil {
 			return nil, err
 		}
 		if slices.ContainsFunc(nodes, func(n auth.Request) bool { return n.Name == id || n.Hosts[0] == host }) {
-			return nil, fmt.Errorf("each id and host once, got %s again", text)
+			return nil, fmt.Errorf("ids and hosts must be unique, but %s repeats one", text)
 		}
 		nodes = append(nodes, r)
 	}

@@ -25,7 +25,7 @@ import (
 func Parse(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
 	point := &pb.RestorePoint{}
 	if protojson.Unmarshal(file, point) != nil || point.GetStamp() == "" || len(point.GetTargets()) == 0 {
-		return nil, nil, errors.New("not a file of 'concordat restore-point create'; for one of 'concordat cluster backup', use 'concordat cluster restore'")
+		return nil, nil, errors.New("the file was not created by 'concordat restore-point create'; to restore a file from 'concordat cluster backup', use 'concordat cluster restore'")
 	}
 	state, _, err := backup.Read(bytes.NewReader(point.GetCluster()))
 	if err != nil {
@@ -40,7 +40,7 @@ func Parse(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
 	slices.Sort(listed)
 	registered := slices.DeleteFunc(state.Participants(), func(p *fsm.Participant) bool { return p.State == fsm.ParticipantRemoved })
 	if !slices.EqualFunc(listed, registered, func(name string, p *fsm.Participant) bool { return name == p.Name }) {
-		return nil, nil, errors.New("the restore point is damaged: its participants are not those of its cluster")
+		return nil, nil, errors.New("the restore point is damaged: its participants do not match the cluster state that it contains")
 	}
 	return point, state, nil
 }

@@ -82,7 +82,7 @@ func describe(err error) error {
 	}
 	switch e := rpc.FromError(err); e.Reason {
 	case rpc.ReasonUnimplemented:
-		return errors.New("this node is not a 'concordat dev', and no other can be made to roll back every transaction: start 'concordat dev', and load the variables that it prints")
+		return errors.New("this node was not started by 'concordat dev', so it cannot be made to roll back every transaction: start 'concordat dev', and load the variables that it prints")
 	case rpc.ReasonCancelled:
 		return errors.New("interrupted; commits resume")
 	case rpc.ReasonConflictingState:

@@ -17,7 +17,7 @@ const lookupTimeout = 5 * time.Second
 // rejectCommits makes Intercept reject new transactions, and show them to c, until resumeCommits.
 func (s *Server) rejectCommits(c *check) error {
 	if !s.running.CompareAndSwap(nil, c) {
-		return errors.New("another check is running against this 'concordat dev': wait until it has ended")
+		return errors.New("another check is running against this 'concordat dev': wait for it to finish")
 	}
 
 	s.submits.Lock() // waits for the Submits that have not seen c

@@ -37,9 +37,9 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	// Whatever a failed command has left running must not act on a database that is open again.
 	group.signal(cmd, syscall.SIGKILL)
 	if ctx.Err() != nil {
-		return fmt.Errorf("the command was ended: %w", context.Cause(ctx))
+		return fmt.Errorf("the command was terminated: %w", context.Cause(ctx))
 	}
-	return fmt.Errorf("the command has failed: %w", err)
+	return fmt.Errorf("the command failed: %w", err)
 }
 
 // processGroup is a process group that does not outlive this process, even if this one is killed. Its leader is a shell,

@@ -101,9 +101,9 @@ function charts() {
     }),
     chart({ title: 'Aborts by reason', note: 'per second, including rollbacks', minimum: 2, series: abortSeries() }),
     chart({
-      title: 'In doubt', note: 'decided, not yet applied everywhere', minimum: 10,
+      title: 'Settling', note: 'decided, not yet applied everywhere', minimum: 10,
       series: [
-        { label: 'In doubt', color: 'warn', value: (s) => s.inDoubt },
+        { label: 'Settling', color: 'warn', value: (s) => s.inDoubt },
         { label: 'Oldest', value: (s) => s.inDoubt ? s.oldest : undefined, format: format.duration },
         { label: 'Undecided', color: 'quiet', value: (s) => s.preparing },
       ],

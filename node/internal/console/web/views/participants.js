@@ -93,8 +93,8 @@ export function orphans(name) {
   const rows = query('orphans', {}, 2).data?.rows.filter((o) => o.participant === (name ?? o.participant)) ?? [];
   hadOrphans ||= rows.length > 0;
   const story = ({ seconds, timeout_seconds: timeout, rolled_back: time }) => time
-    ? `Rolled back at ${format.time(time)}, after ${format.duration(seconds)}: its caller did not submit it.`
-    : `No decision for ${format.duration(seconds)}. Unless its caller submits it, it will be rolled back after ${format.duration(timeout)}.`;
+    ? `Rolled back at ${format.time(time)}, after ${format.duration(seconds)}: the caller never requested the commit.`
+    : `No decision for ${format.duration(seconds)}. Unless the caller commits, the branch will be rolled back after ${format.duration(timeout)}.`;
   return hadOrphans && card('Orphaned branches', 'prepared by applications', table([
     columns.id,
     ['Participant', 'medium', (o) => participantLink(o.participant)],

@@ -20,7 +20,7 @@ export const columns = {
 const tabs = {
   'All': {},
   'Unfinished': { state: 'unfinished' },
-  'In doubt': { state: 'committing,aborting' },
+  'Settling': { state: 'committing,aborting' },
   'Needs operator': { needs_operator: 'true' },
   'Committed': { state: 'committed' },
   'Aborted': { state: 'aborted' },
@@ -59,7 +59,7 @@ function togglePause() {
 // filters a node may read every retained record, so a slow response lengthens the interval.
 function interval(parameters, took) {
   const { state, needs_operator: needsOperator } = parameters;
-  if (Object.keys(parameters).length === 0 || needsOperator || state === tabs['Unfinished'].state || state === tabs['In doubt'].state) return 1;
+  if (Object.keys(parameters).length === 0 || needsOperator || state === tabs['Unfinished'].state || state === tabs['Settling'].state) return 1;
   const recordsPerSecond = 1000;
   const dutyCycle = 0.003;
   return Math.ceil(Math.max(1, Math.min(took / dutyCycle, cluster.newest.status.finished / recordsPerSecond)));
