@@ -23,7 +23,9 @@ func newClusterBackupCommand(a *app) *cobra.Command {
 backup while transactions run. The command verifies the backup before it creates or
 replaces FILE. If FILE is -, the backup goes to standard output and its summary to
 standard error. A backup does not contain the participants' data: see
-docs/operate/backup.md. For mutually consistent database backups, use 'concordat dump' or
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/backup.md
+
+For mutually consistent database backups, use 'concordat dump' or
 'concordat restore-point'.
 
 Requires the operator or backup role.`,

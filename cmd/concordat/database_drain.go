@@ -34,7 +34,9 @@ func newDatabaseDrainCommand(a *app) *cobra.Command {
 		Long: `Open a short maintenance window in which a database has no branches.
 
 New branches fail with a conflict, which not every caller retries: see
-docs/operate/maintenance.md. Open branches are listed and allowed to finish. Once all have
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/maintenance.md
+
+Open branches are listed and allowed to finish. Once all have
 committed or rolled back, COMMAND runs, if given, and the database then accepts branches
 again. Local transactions are not affected.
 

@@ -32,7 +32,8 @@ transactions that are still prepared, and exits with COMMAND's status. It fails 
 database stays unreachable for a minute. By default it uses new ports and a separate data
 directory for each set of databases, so instances on different databases can run in parallel.
 COMMAND gets a new signing key, unless CONCORDAT_SIGNING_KEYS is already set.
-See docs/guides/testing.md.
+See
+https://github.com/concordat-tx/concordat/blob/main/docs/guides/testing.md
 
 The data directory keeps the log, the certificates and the signing key, so a restart
 settles what was prepared, and applications keep their variables.

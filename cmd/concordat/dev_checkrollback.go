@@ -35,7 +35,8 @@ never reached its commit. The exit status is 0 only for PASSED. COMMAND's exit s
 ignored, because its requests are expected to fail. Its output goes to standard error.
 Commits resume when the check ends or is killed.
 
-See docs/guides/testing.md for the limitations of this check.`,
+For the limitations of this check, see
+https://github.com/concordat-tx/concordat/blob/main/docs/guides/testing.md`,
 		Example: `  concordat dev check-rollback -- curl -s -d seat=12A http://127.0.0.1:8080/bookings
   concordat dev check-rollback --transactions 3 --ignore django_session --ignore 'shop:qrtz_*' -o json -- ./place-orders.sh`,
 		Args: commandAfterDash,
@@ -189,7 +190,8 @@ A transaction included %s, but these writes were not part of it. The usual cause
 	adviceForChanges = `
 The check does not undo these changes. Reset the data before you check again, because a write of the
 same values cannot be seen. A strict pool finds a statement that has lost its context, by making it
-fail. For remedies, see docs/guides/testing.md#diagnosing-escaped-writes.
+fail. For remedies, see
+https://github.com/concordat-tx/concordat/blob/main/docs/guides/testing.md#diagnosing-escaped-writes
 If a table is meant to change without a commit, as those of sessions, error logs and id generators
 are, exclude it with --ignore TABLE.`
 )

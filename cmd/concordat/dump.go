@@ -31,7 +31,7 @@ identify a single server: a load balancer could silently route the dump to a rep
 dump programs must be in $PATH.
 
 Requires the operator role or a --pause grant. To restore a dump, see
-docs/operate/consistent-backups.md.`,
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/consistent-backups.md`,
 		Example: "  concordat dump monday --databases-file readers.yaml --credentials backup-job.pem",
 		Args:    cobra.ExactArgs(1),
 	})

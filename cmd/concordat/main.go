@@ -69,6 +69,12 @@ func (a *app) execute(ctx context.Context, args []string) int {
 	return status
 }
 
+// pflag shows the optional value of every boolean flag in the help. Spaces in its place keep the columns aligned.
+func init() {
+	const values = "[=true|false]"
+	cobra.AddTemplateFunc("withoutBoolValues", strings.NewReplacer(values, strings.Repeat(" ", len(values))).Replace)
+}
+
 func newRootCommand(a *app) *cobra.Command {
 	root := group(&cobra.Command{
 		Use:   "concordat",
@@ -108,6 +114,10 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 			config.Setting(cmd.Flags(), "config")
 		}
 	}
+
+	root.Version = versionLine()
+	root.SetVersionTemplate("{{.Version}}\n")
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsages | withoutBoolValues"))
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.CompletionOptions.SetDefaultShellCompDirective(cobra.ShellCompDirectiveNoFileComp)
 	return root

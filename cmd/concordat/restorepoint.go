@@ -40,7 +40,7 @@ is small. If FILE is -, the point goes to standard output and its summary to sta
 error.
 
 Requires the operator role, or the backup role with a --pause grant. See
-docs/operate/consistent-backups.md.`,
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/consistent-backups.md`,
 		Example: `  concordat restore-point create points/0612.json --credentials backup-points.pem
   concordat restore-point create points/0612.json --exclude mailer`,
 		Args: cobra.ExactArgs(1),
@@ -102,7 +102,7 @@ an empty data directory. Start that node, and the others with empty data directo
 Run it for one node only. --config accepts the node's configuration file, including its
 --databases-file. The agent's database user has sufficient privileges. FILE may be - for
 standard input. If the command is interrupted, repeat it for the same node. See
-docs/operate/consistent-backups.md.`,
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/consistent-backups.md`,
 		Example: `  concordat restore-point restore points/0612.json --config node-n1.yaml --data-dir data/n1
   concordat restore-point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
 		Args: cobra.ExactArgs(1),

@@ -116,6 +116,7 @@ func (f *serverFlags) define(flags *pflag.FlagSet) {
 	flags.DurationVar(&cfg.Cluster.SnapshotInterval, "snapshot-interval", cfg.Cluster.SnapshotInterval, "how often to check whether a snapshot is due")
 	flags.Uint64Var(&cfg.Cluster.TrailingLogs, "trailing-logs", cfg.Cluster.TrailingLogs, "number of log entries to keep when compacting the log after a snapshot")
 	hide(flags, "snapshot-threshold", "snapshot-interval", "trailing-logs")
+	hide(flags, "max-active", "max-active-at-one", "max-undelivered") // few clusters need these; docs/reference/limits.md describes them
 }
 
 // complete checks the required flags and fills in f.cfg.

@@ -16,7 +16,8 @@ func newUICommand(a *app) *cobra.Command {
 		Short: "Serve the web console on this machine",
 		Long: `Serve the web console on 127.0.0.1 until Ctrl-C, and print a link to it. The link signs
 one browser in and is valid for 60 seconds. The console has the permissions of your
-certificate, and connects to any available node. See docs/operate/console.md.`,
+certificate, and connects to any available node. See
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/console.md`,
 		Example: `  concordat ui
   concordat ui --port 7200 --credentials viewer-ann.pem`,
 	}

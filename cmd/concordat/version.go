@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"runtime"
 	"runtime/debug"
 
@@ -16,10 +17,14 @@ func newVersionCommand(a *app) *cobra.Command {
 		Short:   "Print the version of this program",
 		Example: "  concordat version -o json",
 	}, func([]string) (*output, error) {
-		version, commit := node.Version(), commit()
-		return show(object{"version": version, "commit": commit, "go": runtime.Version(), "max_cluster_version": fsm.MaxVersion},
-			line("concordat %s (commit %s, %s, cluster versions up to %d)", version, dash(commit), runtime.Version(), fsm.MaxVersion)), nil
+		fields := object{"version": node.Version(), "commit": commit(), "go": runtime.Version(), "max_cluster_version": fsm.MaxVersion}
+		return show(fields, line("%s", versionLine())), nil
 	})
+}
+
+// versionLine returns what 'concordat version' and 'concordat --version' print.
+func versionLine() string {
+	return fmt.Sprintf("concordat %s (commit %s, %s, cluster versions up to %d)", node.Version(), dash(commit()), runtime.Version(), fsm.MaxVersion)
 }
 
 // commit returns the VCS revision of the build, or "".

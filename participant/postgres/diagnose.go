@@ -72,7 +72,7 @@ func checkSubtransactions(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Find
 
 	problem := fmt.Sprintf("wal_level is logical, and standbys are connected: %q. While a transaction that has written stays open here, "+
 		"the savepoints of applications' branches slow down the queries on them", standbys)
-	hint := "if a standby serves queries, keep the transactions that write on this server short; see Subtransactions in docs/operate/databases.md"
+	hint := "if a standby serves queries, keep the transactions that write on this server short; see https://github.com/concordat-tx/concordat/blob/main/docs/operate/databases.md#subtransactions"
 	if !hasLogicalSlots { // with such a slot, the server would refuse to start at a lower level
 		hint += ". Or, if nothing needs logical decoding: ALTER SYSTEM SET wal_level = replica, then restart the server"
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // BugsPage describes the known bugs in the servers' two-phase commit.
-const BugsPage = "docs/operate/server-bugs.md"
+const BugsPage = "https://github.com/concordat-tx/concordat/blob/main/docs/operate/server-bugs.md"
 
 // TableRisk is a kind of table on which a server's two-phase commit is unsafe.
 type TableRisk struct {

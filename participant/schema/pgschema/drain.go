@@ -75,7 +75,7 @@ func findDrainHolder(ctx context.Context, conn *pgx.Conn) (holder schema.DrainHo
 	holder.Name = fmt.Sprintf("the prepared transaction %s of %s", quotedGID, quoteName(role))
 	holder.Remedy = "check that no transaction manager will commit it and, as its owner, run: ROLLBACK PREPARED " + quotedGID + ";"
 	if isBranch(gid) { // its transaction may have committed elsewhere
-		holder.Remedy = "let the agent settle this branch, or see docs/operate/databases.md#locks-and-vacuum"
+		holder.Remedy = "let the agent settle this branch, or see https://github.com/concordat-tx/concordat/blob/main/docs/operate/databases.md#locks-and-vacuum"
 	}
 	return holder, nil
 }
