@@ -126,7 +126,9 @@ func checkDuration(flag string, d time.Duration) error {
 // run opens the resource and serves it until ctx is done.
 func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 	daemon.Init()
-	f.Nodes, f.Insecure, f.Version = a.addresses(), a.insecure, node.Version()
+	f.Nodes = a.addresses()
+	f.Insecure = a.insecure
+	f.Version = node.Version()
 	if f.Credentials, err = a.serverCredentials(ctx, f.Logger, auth.Participant.Named(f.Name), []string{f.MetricsListen}, f.Nodes); err != nil {
 		return err
 	}

@@ -90,7 +90,8 @@ host. A Kubernetes pod gets additional DNS names, as with 'concordat init'.`,
 	cmd.Flags().StringSliceVar(&r.Hosts, "hosts", nil, "DNS names and IP addresses of a node or participant, for clients that verify host names, such as curl")
 	cmd.Flags().DurationVar(&r.Validity, "validity", auth.DefaultValidity, "how long the certificate is valid")
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
-		r.Identity, r.Hosts = auth.Role(args[0]).Named(args[1]), provision.WithKubernetesNames(r.Hosts...)
+		r.Identity = auth.Role(args[0]).Named(args[1])
+		r.Hosts = provision.WithKubernetesNames(r.Hosts...)
 		if err := cmp.Or(usageError(r.Validate()), checkValidity(r.Validity)); err != nil {
 			return nil, err
 		}

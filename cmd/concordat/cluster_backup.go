@@ -25,8 +25,7 @@ replaces FILE. If FILE is -, the backup goes to standard output and its summary 
 standard error. A backup does not contain the participants' data: see
 https://github.com/concordat-tx/concordat/blob/main/docs/operate/backup.md
 
-For mutually consistent database backups, use 'concordat dump' or
-'concordat restore-point'.
+For mutually consistent database backups, use 'concordat dump' or 'concordat restore-point'.
 
 Requires the operator or backup role.`,
 		Example: `  concordat cluster backup monday.backup

@@ -38,7 +38,8 @@ func (a *app) replaceAdvice(cmd *cobra.Command, id, member string, err error) st
 	}
 	intro := "Otherwise, run this in place of the node's command:"
 	if member == "" {
-		intro, member = "Otherwise, run this in place of the node's command, with the gRPC address of another member:", "ADDRESS"
+		intro = "Otherwise, run this in place of the node's command, with the gRPC address of another member:"
+		member = "ADDRESS"
 	}
 	words := []string{"concordat cluster replace", id, shellQuote(explain.Printable(member))}
 	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line

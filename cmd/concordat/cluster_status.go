@@ -45,7 +45,8 @@ different clusters.`,
 
 func clusterStatusText(s *clusterstatus.Status) *text {
 	t := table("NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "PREPARING", "DECIDED", "FINISHED", "NEEDS OPERATOR", "ALERTS")
-	members, idAt := s.Members(), map[string]string{}
+	members := s.Members()
+	idAt := map[string]string{}
 	for _, m := range members {
 		idAt[m.GetRpcAddress()] = m.GetId()
 	}

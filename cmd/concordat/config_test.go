@@ -39,13 +39,15 @@ func TestEverySettingHasAVariableAndAKey(t *testing.T) {
 	samples := map[string]string{"bool": "true", "duration": "7s", "stringSlice": "a,b"}
 	for _, cmd := range config.EveryCommand(newRootCommand(quietApp())) {
 		settings := slices.DeleteFunc(config.SettingsOf(cmd), func(f *pflag.Flag) bool { return f.Name == "config" })
-		env, file := map[string]string{}, ""
+		env := map[string]string{}
+		file := ""
 		for _, f := range settings {
 			env[config.VariableOf(f.Name)] = cmp.Or(samples[f.Value.Type()], "7")
 			file += f.Name + ": " + env[config.VariableOf(f.Name)] + "\n"
 		}
 		writeConfig(t, file)
-		fromEnv, fromFile := configured(t, cmd.CommandPath(), env), configured(t, cmd.CommandPath(), map[string]string{"CONCORDAT_CONFIG": "c.yaml"})
+		fromEnv := configured(t, cmd.CommandPath(), env)
+		fromFile := configured(t, cmd.CommandPath(), map[string]string{"CONCORDAT_CONFIG": "c.yaml"})
 		for i, f := range settings {
 			variable := config.VariableOf(f.Name)
 			for source, got := range map[string]*pflag.Flag{variable: fromEnv.Flag(f.Name), fmt.Sprint("c.yaml:", i+1): fromFile.Flag(f.Name)} {

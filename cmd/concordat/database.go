@@ -78,7 +78,8 @@ agents and libraries. It never downgrades a schema, and never changes a password
   concordat database setup --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --app-user shop \
       --agent-password-file agent.password --print-sql`,
 	}
-	s, flags := &databaseSetup{app: a}, cmd.Flags()
+	s := &databaseSetup{app: a}
+	flags := cmd.Flags()
 	flags.StringArrayVar(&s.options.AppUsers, "app-user", nil, "`name` of an application's user or role that may take part in interactive transactions; repeatable")
 	flags.StringVar(&s.options.AgentUser, "agent-user", schema.DefaultAgentUser, "`name` of the agent's user, which is created if it is missing; for MariaDB and MySQL also NAME@HOST")
 	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")

@@ -36,9 +36,9 @@ func newDatabaseDrainCommand(a *app) *cobra.Command {
 New branches fail with a conflict, which not every caller retries: see
 https://github.com/concordat-tx/concordat/blob/main/docs/operate/maintenance.md
 
-Open branches are listed and allowed to finish. Once all have
-committed or rolled back, COMMAND runs, if given, and the database then accepts branches
-again. Local transactions are not affected.
+Open branches are listed and allowed to finish. Once all have committed or rolled back,
+COMMAND runs, if given, and the database then accepts branches again. Local transactions are
+not affected.
 
 If --timeout expires, or this program is interrupted or loses its terminal, it terminates
 COMMAND and its child processes, reopens the database, and fails. It also fails if COMMAND

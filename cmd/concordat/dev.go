@@ -52,7 +52,8 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 	}
 	cmd.AddCommand(newCheckRollbackCommand(a))
 
-	d, flags := &dev.Options{OnReady: a.printReady}, cmd.Flags()
+	d := &dev.Options{OnReady: a.printReady}
+	flags := cmd.Flags()
 	postgres := flags.StringArray("postgres", nil, "run an agent for a PostgreSQL database, `NAME=DSN` with postgres://USER@HOST:PORT/DATABASE; repeatable")
 	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
 	kv := flags.StringArray("kv", nil, "run an embedded key-value store with this `NAME`; repeatable")

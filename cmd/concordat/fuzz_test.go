@@ -54,7 +54,8 @@ func FuzzSubmitFile(f *testing.F) {
 			t.Errorf("%q: read %v, want %v, %v", text, req, want, err)
 		}
 		over, err := read(submitFlags{file: file, id: "b", since: 7}, "", "id", "since")
-		want.Id, want.Since = proto.String("b"), proto.Uint64(7)
+		want.Id = proto.String("b")
+		want.Since = proto.Uint64(7)
 		if err != nil || !proto.Equal(over, want) {
 			t.Errorf("%q: with flags read %v, %v, want %v", text, over, err, want)
 		}

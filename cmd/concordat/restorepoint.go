@@ -45,7 +45,8 @@ https://github.com/concordat-tx/concordat/blob/main/docs/operate/consistent-back
   concordat restore-point create points/0612.json --exclude mailer`,
 		Args: cobra.ExactArgs(1),
 	})
-	req, limit := &pb.CreatePointRequest{}, pauseLimitFlag(cmd)
+	req := &pb.CreatePointRequest{}
+	limit := pauseLimitFlag(cmd)
 	cmd.Flags().StringSliceVar(&req.Exclude, "exclude", nil, "participants to exclude from the restore point; required for all but SQL databases")
 
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {

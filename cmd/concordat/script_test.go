@@ -141,7 +141,8 @@ func (s *fixture) params(dir string) testscript.Params {
 // reportDeadlock reports a rollback, as a library does.
 func (s *fixture) reportDeadlock(ts *testscript.TestScript, args []string) {
 	report := &pb.Report{Name: "checkout", Retries: 2, Failure: pb.Report_DEADLOCK, Participant: "seats"}
-	report.Calls, report.OmittedCalls = []*pb.Report_Call{{Service: "mail:8080"}, {Service: "seats", Status: 409}}, 3
+	report.Calls = []*pb.Report_Call{{Service: "mail:8080"}, {Service: "seats", Status: 409}}
+	report.OmittedCalls = 3
 	_, err := s.Client.Report(s.T.Context(), &pb.ReportRequest{Id: args[0], Report: report})
 	ts.Check(err)
 }
@@ -187,9 +188,11 @@ func runProgram(ts *testscript.TestScript, args []string) result {
 	if args[0] == "concordat" {
 		return runWith(within(ts), ts.Getenv, args[1:])
 	}
-	status, err := 0, ts.Exec(args[0], args[1:]...)
+	status := 0
+	err := ts.Exec(args[0], args[1:]...)
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		status, err = exit.ExitCode(), nil
+		status = exit.ExitCode()
+		err = nil
 	}
 	ts.Check(err)
 	return result{status, ts.ReadFile("stdout"), ts.ReadFile("stderr")}

@@ -61,7 +61,8 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 		if err := cmp.Or(err, f.complete()); err != nil {
 			return usageError(err)
 		}
-		cfg.Logger, cfg.Cluster.Logger = log.Named("node"), log.Named("cluster")
+		cfg.Logger = log.Named("node")
+		cfg.Cluster.Logger = log.Named("cluster")
 		cfg.Agents = &agent.Host{}
 		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
 			return usageError(err)
@@ -85,7 +86,8 @@ type serverFlags struct {
 // define defines the flags of a node. Each is also a variable and a key of the configuration file; see config.SettingsOf.
 // node.DefaultConfig has the defaults, and node.Config.Validate the bounds.
 func (f *serverFlags) define(flags *pflag.FlagSet) {
-	cfg, l := &f.cfg, &f.cfg.Limits
+	cfg := &f.cfg
+	l := &f.cfg.Limits
 	flags.StringVar(&cfg.Cluster.NodeID, "id", "", "this node's id, unique in its cluster")
 	flags.StringVar(&cfg.Cluster.DataDir, "data-dir", "", "directory for this node's Raft log and snapshots")
 	flags.StringSliceVar(&f.peers, "peers", nil, "id and Raft address of every node, ID=host:port,…; required to start a new cluster")
@@ -172,16 +174,20 @@ func (f *serverFlags) advertiseRaft() error {
 func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	daemon.Init()
 	daemon.RelaxTimers()
-	ctx, cfg, member := cmd.Context(), f.cfg, ""
+	ctx := cmd.Context()
+	cfg := f.cfg
+	member := ""
 	if len(args) > 0 {
-		cfg.Replaces, member = args[0], args[1]
+		cfg.Replaces = args[0]
+		member = args[1]
 	}
 	stopTracing, err := daemon.ExportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
 	if err != nil {
 		return err
 	}
 	defer stopTracing()
-	own, peers := []string{f.listen, cfg.Advertise, f.http, cfg.HTTPAdvertise}, []string{cfg.Cluster.RaftAddress()}
+	own := []string{f.listen, cfg.Advertise, f.http, cfg.HTTPAdvertise}
+	peers := []string{cfg.Cluster.RaftAddress()}
 	for _, p := range cfg.Cluster.Peers {
 		peers = append(peers, p.Address)
 	}

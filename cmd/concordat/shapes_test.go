@@ -230,7 +230,8 @@ func (d *describer) comment(t reflect.Type, field string) string {
 }
 
 func (d *describer) add(t reflect.Type, about string) {
-	s, at := shape{name: d.names[t], about: about}, len(d.shapes)
+	s := shape{name: d.names[t], about: about}
+	at := len(d.shapes)
 	d.shapes = append(d.shapes, s)
 	for i := range t.NumField() {
 		f := t.Field(i)
@@ -247,7 +248,8 @@ func (d *describer) add(t reflect.Type, about string) {
 				field{name + "_base64", "string, base64", "Instead of `" + name + "`, if that is not JSON." + optional})
 			continue
 		}
-		kind, about := d.kind(f.Type), d.comment(t, "."+f.Name)
+		kind := d.kind(f.Type)
+		about := d.comment(t, "."+f.Name)
 		if options == "string" || isMessage && kind == "number" && f.Type.Size() == 8 && f.Type.Kind() != reflect.Float64 {
 			kind = decimal
 		}
@@ -351,11 +353,13 @@ func checkJSON(ts *testscript.TestScript, r result, args []string) {
 	if !ok {
 		ts.Fatalf("%q prints JSON that is not documented", args)
 	}
-	name, lines := p.shape, format(args[i+1]) == formatLines
+	name := p.shape
+	lines := format(args[i+1]) == formatLines
 	if lines && p.lines != "" {
 		name = p.lines
 	}
-	n, dec := 0, json.NewDecoder(strings.NewReader(r.stdout))
+	n := 0
+	dec := json.NewDecoder(strings.NewReader(r.stdout))
 	for ; ; n++ {
 		var value any
 		if err := dec.Decode(&value); errors.Is(err, io.EOF) {

@@ -55,7 +55,8 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
   concordat tx list --needs-operator -o json
   concordat tx list --all --order newest -o jsonl`,
 	}
-	req, flags := &pb.ListRequest{}, cmd.Flags()
+	req := &pb.ListRequest{}
+	flags := cmd.Flags()
 	states := flags.StringSlice("state", nil, "only transactions in these states: "+stateNames+", heuristic")
 	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch at this participant")
 	flags.BoolVar(&req.Unfinished, "unfinished", false, "only unfinished transactions")

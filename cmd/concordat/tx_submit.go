@@ -56,7 +56,8 @@ FILE has the same format as a request to the HTTP API:
   concordat tx submit -f - -o json < booking.json`,
 	}
 	a.clientFlags(cmd)
-	f, flags := &submitFlags{}, cmd.Flags()
+	f := &submitFlags{}
+	flags := cmd.Flags()
 	flags.StringArrayVar(&f.branches, "branch", nil, "a participant and its payload, NAME=JSON (may be repeated)")
 	flags.StringVarP(&f.file, "file", "f", "", "read the transaction from a file, or - for standard input")
 	flags.StringVar(&f.id, "id", "", "the transaction's id (default: a random one)")

@@ -37,7 +37,9 @@ jsonl, each event is a separate object.`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	a.clientFlags(cmd)
-	w, req, flags := &watch{app: a}, &pb.WatchRequest{}, cmd.Flags()
+	w := &watch{app: a}
+	req := &pb.WatchRequest{}
+	flags := cmd.Flags()
 	states := flags.StringSlice("state", nil, "only changes to these states: "+stateNames)
 	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch at this participant")
 	flags.BoolVar(&req.Existing, "existing", false, "first show the transactions that are currently unfinished (implied by --until-finished)")
@@ -56,7 +58,9 @@ jsonl, each event is a separate object.`,
 		case w.timeout < 0:
 			return nil, usageErrorf("--timeout must not be negative, got %s", w.timeout)
 		case w.untilFinished: // filter locally, so that the final state always arrives
-			w.shown, req.States, req.Existing = req.States, nil, true
+			w.shown = req.States
+			req.States = nil
+			req.Existing = true
 		}
 		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
 			if _, err := c.Status(ctx, ""); err != nil { // fail within --deadline if no node is reachable

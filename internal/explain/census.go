@@ -64,7 +64,8 @@ func (c *Census) addPrepared(branches []*pb.PreparedBranch) {
 		ref := b.GetBranch()
 		application, _ := receipt.ParseBranch(b.GetApplication())
 		if k := (key{ref.GetId(), application.Run}); len(listed[k]) > 0 {
-			listed[k][0].NeedsOperator, listed[k] = b.GetNeedsOperator(), listed[k][1:]
+			listed[k][0].NeedsOperator = b.GetNeedsOperator()
+			listed[k] = listed[k][1:]
 		} else if !c.Database || b.GetNeedsOperator() { // a database has the newer list, but limits its length
 			c.Found = cmp.Or(c.Found, &pb.CensusResponse{})
 			c.Found.Prepared = append(c.Found.Prepared, &pb.PreparedTransaction{
@@ -104,7 +105,8 @@ func Orphans(ctx context.Context, c *client.Client) ([]Orphan, error) {
 			found[i] = append(found[i], one)
 		}
 	})
-	list, now := slices.Concat(found...), new(time.Now())
+	list := slices.Concat(found...)
+	now := new(time.Now())
 	slices.SortStableFunc(list, func(a, b Orphan) int { return cmp.Or(b.RolledBack, now).Compare(*cmp.Or(a.RolledBack, now)) })
 	return list, err
 }

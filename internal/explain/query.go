@@ -30,7 +30,8 @@ func (f facts) mayLackDecision(t *pb.TransactionResponse) bool {
 // the participants for blocked sessions and unsubmitted application branches, which they tell only an operator.
 func Transaction(ctx context.Context, c *client.Client, id string, census bool) (*Explanation, error) {
 	t, err := c.Get(ctx, &pb.GetRequest{Id: id})
-	lost, unknown := rpc.ReasonOf(err) == rpc.ReasonMayHaveCommitted, rpc.ReasonOf(err) == rpc.ReasonNotFound
+	lost := rpc.ReasonOf(err) == rpc.ReasonMayHaveCommitted
+	unknown := rpc.ReasonOf(err) == rpc.ReasonNotFound
 	if err != nil && !lost && !unknown {
 		return nil, err
 	}

@@ -35,7 +35,8 @@ func ReadFile(file string, log hclog.Logger) (map[string]agent.Spec, error) {
 	specs := map[string]agent.Spec{}
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(entries)) {
-		entry, s := entries[name], Spec{Name: name, Log: log, MaxBranches: DefaultMaxBranches}
+		entry := entries[name]
+		s := Spec{Name: name, Log: log, MaxBranches: DefaultMaxBranches}
 		if err := s.decode(file, &entry); err != nil {
 			errs = append(errs, err)
 		} else if err := s.check(); err != nil {

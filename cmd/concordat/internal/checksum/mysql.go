@@ -46,7 +46,8 @@ func connectMySQL(ctx context.Context, db devdb.Database) (session, error) {
 	if err != nil {
 		return nil, err
 	}
-	config.Timeout, config.ParseTime = cmp.Or(config.Timeout, waitLimit), false
+	config.Timeout = cmp.Or(config.Timeout, waitLimit)
+	config.ParseTime = false
 	connector, err := mysql.NewConnector(config)
 	if err != nil {
 		return nil, myschema.ErrDSN
@@ -162,7 +163,8 @@ func (m mySQL) scan(ctx context.Context, query string, each func([][]byte)) erro
 		return err
 	}
 
-	row, targets := make([][]byte, len(columns)), make([]any, len(columns))
+	row := make([][]byte, len(columns))
+	targets := make([]any, len(columns))
 	for i := range row {
 		targets[i] = (*sql.RawBytes)(&row[i])
 	}

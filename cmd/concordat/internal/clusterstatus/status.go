@@ -60,7 +60,8 @@ func New(nodes []client.NodeStatus) (*Status, error) {
 	}
 	for _, n := range nodes { // the leader may not be reachable from here
 		if leader := n.Status.GetLeader(); leader != "" && !answered[leader] {
-			s.Leader, s.LeaderUnreachable = leader, true
+			s.Leader = leader
+			s.LeaderUnreachable = true
 		}
 	}
 	return s, nil
@@ -127,7 +128,8 @@ func (s *Status) Members() []*Member {
 	}
 	for _, n := range nodes {
 		m := of(n.Status.GetNode())
-		m.Status, m.RpcAddress = n.Status, cmp.Or(m.RpcAddress, n.Address)
+		m.Status = n.Status
+		m.RpcAddress = cmp.Or(m.RpcAddress, n.Address)
 	}
 	return slices.SortedFunc(maps.Values(byID), func(a, b *Member) int { return cmp.Compare(a.GetId(), b.GetId()) })
 }

@@ -25,10 +25,12 @@ func applyFile(cmd *cobra.Command, file string) error {
 	if err != nil {
 		return fmt.Errorf("--config: %w", err)
 	}
-	all, own := AllSettings(cmd.Root()), SettingsOf(cmd)
+	all := AllSettings(cmd.Root())
+	own := SettingsOf(cmd)
 	var errs []error
 	for _, key := range slices.Sorted(maps.Keys(entries)) {
-		value, f := entries[key], cmd.Flags().Lookup(key)
+		value := entries[key]
+		f := cmd.Flags().Lookup(key)
 		source := fmt.Sprintf("%s:%d", file, value.Line)
 		switch ofClients, known := all[key]; {
 		case key == "config", !known && f != nil:

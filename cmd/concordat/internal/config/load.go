@@ -14,7 +14,8 @@ import (
 
 // Load completes the parsed flags of cmd from the environment, and then from the configuration file.
 func Load(cmd *cobra.Command, getenv func(string) string) error {
-	settings, flags := SettingsOf(cmd), cmd.Flags()
+	settings := SettingsOf(cmd)
+	flags := cmd.Flags()
 	var errs []error
 	for _, f := range settings {
 		for _, variable := range variablesOf(cmd, f) {

@@ -155,7 +155,9 @@ func (s *scenario) failover(ctx context.Context) ([]result, error) {
 
 // summarize formats the number of bookings with each outcome.
 func summarize(results []result) string {
-	committed, soldOut, failed := 0, 0, 0
+	committed := 0
+	soldOut := 0
+	failed := 0
 	for _, r := range results {
 		switch {
 		case r.outcome == pb.Outcome_COMMIT:

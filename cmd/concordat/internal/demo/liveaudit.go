@@ -74,9 +74,12 @@ func (a *liveAudit) check(data map[string]*contents, before func(string) map[str
 		Atomicity: cmp.Or(checkAtomicity(data).violations...), Balances: cmp.Or(checkBalances(data, before).violations...),
 	}
 	if found.Atomicity == "" && found.Balances == "" {
-		a.verified, a.number, a.stored = data, a.cluster.bookings.Load(), found.Bookings
+		a.verified = data
+		a.number = a.cluster.bookings.Load()
+		a.stored = found.Bookings
 	} else {
-		a.verified, a.stored = nil, 0
+		a.verified = nil
+		a.stored = 0
 	}
 	return found
 }

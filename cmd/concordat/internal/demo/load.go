@@ -72,7 +72,8 @@ func (l *load) results() []result {
 // book makes a random booking. If a node fails, the client retries at another node with the same id.
 // A nil timeout is the default of the cluster.
 func (c *cluster) book(ctx context.Context, timeout *durationpb.Duration) result {
-	customer, flight := 1+rand.IntN(customers), 1+rand.IntN(flights)
+	customer := 1 + rand.IntN(customers)
+	flight := 1 + rand.IntN(flights)
 	b := booking{bookingID(c.bookings.Add(1)), customerName(customer), flightName(flight), int64(100 + flight)}
 	req := &pb.SubmitRequest{Id: &b.id, Timeout: timeout}
 	for _, name := range participants {
@@ -80,6 +81,9 @@ func (c *cluster) book(ctx context.Context, timeout *durationpb.Duration) result
 	}
 	r := result{booking: b, began: time.Now()}
 	resp, err := c.client.Submit(ctx, req)
-	r.ended, r.outcome, r.reason, r.err = time.Now(), resp.GetOutcome(), resp.GetReason(), err
+	r.ended = time.Now()
+	r.outcome = resp.GetOutcome()
+	r.reason = resp.GetReason()
+	r.err = err
 	return r
 }

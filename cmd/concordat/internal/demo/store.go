@@ -63,7 +63,8 @@ func (s *store) read(ctx context.Context, ids []string) (*contents, error) {
 				return nil, err
 			}
 			for _, item := range page.GetItems() {
-				items, last = append(items, item), item.GetKey()
+				items = append(items, item)
+				last = item.GetKey()
 			}
 			more = page.GetMore()
 		}

@@ -88,7 +88,8 @@ func (t *timeline) addOutage(results []result) time.Duration {
 			continue
 		}
 		if r.ended.After(t.kill) && r.ended.Sub(last) > to.Sub(from) {
-			from, to = last, r.ended
+			from = last
+			to = r.ended
 		}
 		last = r.ended
 	}

@@ -203,12 +203,17 @@ func (d *dev) nodeConfig(http, grpc, raft net.Listener) (cfg node.Config, err er
 		// Until dev is ready, the node would warn of a normal start: it has no cluster yet, and its agents do not answer.
 		cfg.Logger.SetLevel(hclog.Error)
 	}
-	cfg.HTTPListener, cfg.RPCListener = http, grpc
+	cfg.HTTPListener = http
+	cfg.RPCListener = grpc
 	cfg.Agents = &agent.Host{}
 	cfg.DiskReserve = 0 // the disk of a workstation is often nearly full
 	c := &cfg.Cluster
-	c.NodeID, c.DataDir, c.Listener = "dev", filepath.Join(d.Dir, "node"), raft
-	c.Peers, c.Heartbeat, c.Election = []cluster.Peer{{ID: c.NodeID, Address: raft.Addr().String()}}, electionTimeout, electionTimeout
+	c.NodeID = "dev"
+	c.DataDir = filepath.Join(d.Dir, "node")
+	c.Listener = raft
+	c.Peers = []cluster.Peer{{ID: c.NodeID, Address: raft.Addr().String()}}
+	c.Heartbeat = electionTimeout
+	c.Election = electionTimeout
 	c.Logger = cfg.Logger.Named("cluster")
 	d.certificates = auth.Directory(filepath.Join(d.Dir, "credentials"))
 	if err := d.certificates.Create(); err != nil {

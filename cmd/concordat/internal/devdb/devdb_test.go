@@ -10,7 +10,8 @@ func TestDirectoryNameDependsOnlyOnAddresses(t *testing.T) {
 		}
 		return db
 	}
-	seats, pay := parse("a", "postgres://ann:x@h:5432/seats", ""), parse("b", "", "ann:x@tcp(h:3306)/pay")
+	seats := parse("a", "postgres://ann:x@h:5432/seats", "")
+	pay := parse("b", "", "ann:x@tcp(h:3306)/pay")
 	name := DirectoryName([]Database{seats, pay})
 
 	same := []Database{parse("c", "", "bob:y@tcp(h)/pay?timeout=1s"), parse("d", "host=h port=5432 user=bob dbname=seats", "")}

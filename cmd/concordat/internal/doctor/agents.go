@@ -58,9 +58,12 @@ func compareAgents(name string, nodes []string, agents map[string]*pb.AgentStatu
 		}
 	}
 
-	settings, data := nodesByValue{}, nodesByValue{}
+	settings := nodesByValue{}
+	data := nodesByValue{}
 	for _, node := range nodes {
-		about, subject, a := "node/"+node, "database "+name, agents[node]
+		about := "node/" + node
+		subject := "database " + name
+		a := agents[node]
 		switch {
 		case a == nil:
 			others := strings.Join(slices.Sorted(maps.Keys(agents)), ", ")

@@ -43,7 +43,8 @@ func examineConnections(uses []connectionUse) (list []Finding) {
 // compareConnections returns the finding about the server that all of uses share.
 func compareConnections(uses []connectionUse) Finding {
 	var names []string
-	idle, peak := 0, 0
+	idle := 0
+	peak := 0
 	for _, u := range uses {
 		names = append(names, u.participant)
 		idle += u.agents + 1 // the agent in use may keep two

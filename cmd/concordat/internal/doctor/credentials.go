@@ -38,7 +38,8 @@ func examineTrust(ctx context.Context, c *client.Client, s *clusterstatus.Status
 			trusts[i] = stats.GetTrusts()
 		}
 	})
-	behind, known := map[string]string{}, map[string]bool{}
+	behind := map[string]string{}
+	known := map[string]bool{}
 	for _, t := range slices.Concat(trusts...) {
 		id := t.GetIdentity()
 		behind[id] = cmp.Or(behind[id], creds.Lag(auth.Trust{CAs: t.GetCas(), Issuer: t.GetIssuer()}))

@@ -22,7 +22,8 @@ func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 		return []Finding{{"cluster", Broken, "registry", err.Error(), "reading the registry requires a leader; restore one first"}}
 	}
 	participants = slices.DeleteFunc(participants, func(p *pb.ParticipantInfo) bool { return p.GetState() == registry.StateRemoved })
-	each, uses := make([][]Finding, len(participants)), make([]connectionUse, len(participants))
+	each := make([][]Finding, len(participants))
+	uses := make([]connectionUse, len(participants))
 	explain.Concurrently(participants, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i]) })
 	return append(slices.Concat(each...), examineConnections(uses)...)
 }
@@ -98,7 +99,8 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 
 // examineEndpoint reports on one endpoint of a participant that the leader reaches.
 func examineEndpoint(name string, e *pb.EndpointState) Finding {
-	about, problem := "participant/"+name, e.GetAddress()+" "+registry.ProblemText(e)
+	about := "participant/" + name
+	problem := e.GetAddress() + " " + registry.ProblemText(e)
 	switch {
 	case e.GetProblem() == "":
 		return Finding{about, Fine, "reachable", "answers at " + e.GetAddress(), ""}
@@ -113,7 +115,8 @@ func examineEndpoint(name string, e *pb.EndpointState) Finding {
 
 // examineLosses reports what the cluster has found on the servers of a participant's database.
 func examineLosses(p *pb.ParticipantInfo) (list []Finding) {
-	about, d := "participant/"+p.GetName(), p.GetDatabase()
+	about := "participant/" + p.GetName()
+	d := p.GetDatabase()
 	listing := "concordat participants lost-commits " + p.GetName()
 	blocked := ""
 	if registry.NotAdmitted(p) {

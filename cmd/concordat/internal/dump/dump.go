@@ -164,9 +164,11 @@ func (o Options) try(ctx context.Context, dir string) (*Manifest, error) {
 
 // prepare does everything for one database that need not happen during the pause.
 func prepare(ctx context.Context, db Database, dir string) (j *job, err error) {
-	extension, connect := ".sql", connectMySQL
+	extension := ".sql"
+	connect := connectMySQL
 	if db.Postgres != "" {
-		extension, connect = ".dump", connectPostgres
+		extension = ".dump"
+		connect = connectPostgres
 	}
 
 	j = &job{File: File{Participant: db.Participant, Name: db.Participant + extension}}

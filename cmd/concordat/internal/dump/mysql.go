@@ -33,7 +33,8 @@ func connectMySQL(ctx context.Context, db Database, j *job) error {
 	if err != nil {
 		return err
 	}
-	cfg.Passwd, cfg.Timeout = cmp.Or(db.Password, cfg.Passwd), cmp.Or(cfg.Timeout, connectTimeout)
+	cfg.Passwd = cmp.Or(db.Password, cfg.Passwd)
+	cfg.Timeout = cmp.Or(cfg.Timeout, connectTimeout)
 	server, instance, err := identifyMySQL(ctx, cfg)
 	if err != nil {
 		return myschema.WithAdvice(err, cfg)
@@ -56,7 +57,8 @@ func connectMySQL(ctx context.Context, db Database, j *job) error {
 	if !server.MariaDB && strings.Contains(j.Program, "MariaDB") {
 		return errors.New("the server is MySQL, but mysqldump comes from MariaDB: put MySQL's mysqldump first in $PATH")
 	}
-	j.source, j.instance = m, instance
+	j.source = m
+	j.instance = instance
 	return nil
 }
 

@@ -36,7 +36,8 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 		return err
 	}
 	config := pool.ConnConfig
-	config.Password, config.ConnectTimeout = cmp.Or(db.Password, config.Password), cmp.Or(config.ConnectTimeout, connectTimeout)
+	config.Password = cmp.Or(db.Password, config.Password)
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 
 	// Every user of the machine can read a command line, so the password is in the environment.

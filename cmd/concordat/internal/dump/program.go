@@ -28,7 +28,8 @@ func newProgram(ctx context.Context, name string, output *os.File, env []string)
 	}
 
 	cmd := exec.CommandContext(ctx, name)
-	cmd.Stdout, cmd.Env = output, append(os.Environ(), env...)
+	cmd.Stdout = output
+	cmd.Env = append(os.Environ(), env...)
 	return &program{cmd: cmd}, strings.Join(strings.Fields(string(text)), " "), nil
 }
 

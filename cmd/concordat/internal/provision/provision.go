@@ -74,7 +74,10 @@ func WithKubernetesNames(hosts ...string) []string {
 		if parts == nil {
 			continue
 		}
-		pod, service, namespace, domain := parts[1], parts[2], "."+parts[3], cmp.Or(parts[4], ".cluster.local")
+		pod := parts[1]
+		service := parts[2]
+		namespace := "." + parts[3]
+		domain := cmp.Or(parts[4], ".cluster.local")
 		for _, suffix := range []string{"", namespace, namespace + ".svc", namespace + ".svc" + domain} {
 			all = append(all, pod+"."+service+suffix, service+suffix)
 		}
@@ -98,7 +101,8 @@ func WriteNodeConfig(dir auth.Directory, n auth.Request, extra string) (path str
 		return "", nil
 	}
 	// Listen on all interfaces: a machine may resolve its own name to loopback, or be behind NAT.
-	host, at := n.Hosts[0], net.JoinHostPort
+	host := n.Hosts[0]
+	at := net.JoinHostPort
 	bind := ""
 	if IsLoopback(host) {
 		bind = host

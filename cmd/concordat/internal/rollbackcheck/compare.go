@@ -54,7 +54,8 @@ func compare(before, after reading) (changes []*pb.TableChange) {
 		case t.Rows < old.Rows:
 			change.Kind = pb.TableChange_DELETED
 		default:
-			change.Kind, change.Columns = pb.TableChange_UPDATED, t.ChangedColumns(old)
+			change.Kind = pb.TableChange_UPDATED
+			change.Columns = t.ChangedColumns(old)
 		}
 		changes = append(changes, change)
 	}

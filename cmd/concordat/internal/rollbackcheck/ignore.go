@@ -24,7 +24,8 @@ func parseIgnores(texts []string) (list ignoreList) {
 	for _, text := range texts {
 		participant, table, found := strings.Cut(text, ":")
 		if !found {
-			participant, table = "", text
+			participant = ""
+			table = text
 		}
 		expression := "^" + strings.ReplaceAll(regexp.QuoteMeta(table), `\*`, ".*") + "$"
 		list = append(list, &ignorePattern{text: text, participant: participant, table: regexp.MustCompile(expression), hasSchema: strings.Contains(table, ".")})

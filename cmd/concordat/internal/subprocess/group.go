@@ -20,7 +20,8 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	defer group.disband()
 
 	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
-	cmd.Stdout, cmd.Stderr = c.Stdout, c.Stderr
+	cmd.Stdout = c.Stdout
+	cmd.Stderr = c.Stderr
 	cmd.Env = append(os.Environ(), c.Env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pgid: group.id()}
 	cmd.Cancel = func() error { group.signal(cmd, syscall.SIGTERM); return nil }

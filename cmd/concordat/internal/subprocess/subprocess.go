@@ -29,7 +29,9 @@ func (c Command) Run(ctx context.Context) (status int, _ error) {
 
 	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
 	cmd.Env = append(os.Environ(), c.Env...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = c.Stdin, c.Stdout, c.Stderr
+	cmd.Stdin = c.Stdin
+	cmd.Stdout = c.Stdout
+	cmd.Stderr = c.Stderr
 	cmd.Cancel = func() error {
 		signal.Stop(interrupts) // waits for the delivery of the signal that has ended ctx
 		switch {
