@@ -1,9 +1,10 @@
-"""An adapter for the client of aiohttp 3.12 or newer. Copy it, and write:
+"""An adapter for the aiohttp client, version 3.12 or newer. Copy this file, and create your session like this:
 
-session = aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls])
+    session = aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls])
 
-Put the middleware last, so that it sees each retry of another. A request with its own ``middlewares`` needs it too.
-With the option hold, the session must stay open until the transaction ends.
+Put ``join_transaction`` last, so that it sees every retry made by other middleware. A request that passes its own
+``middlewares`` must include it too. If the transaction uses the ``hold`` option, keep the session open until the
+transaction ends.
 """
 
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable
@@ -38,7 +39,7 @@ async def _end_call(session: ClientSession, context: SimpleNamespace, event: obj
 
 register_client()
 
-# These events surround a call with all its redirects, while a middleware sees each of them.
+# These events fire once per call, including all its redirects. Middleware runs once for every redirect.
 calls = TraceConfig()
 calls.on_request_start.append(_begin_call)
 calls.on_request_end.append(_end_call)
@@ -47,7 +48,8 @@ calls.on_request_exception.append(_end_call)
 
 async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     if not concordat.in_transaction():
-        request.headers.popall(TRANSACTION_HEADER, None)  # a copied one would prepare work that never commits
+        # Forwarding a copied header would make the service prepare work that is never committed.
+        request.headers.popall(TRANSACTION_HEADER, None)
         return await handler(request)
 
     call = OutgoingCall.current()
@@ -78,7 +80,7 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
 
 
 class _WatchedBody:
-    """Tells the call if its body breaks off. aiohttp returns a response before it has read the body."""
+    """Notifies the call if reading the body fails, which can happen after aiohttp has returned the response."""
 
     def __init__(self, body: StreamReader, call: OutgoingCall) -> None:
         self._body = body
@@ -106,7 +108,7 @@ class _WatchedBody:
 
 
 async def _send_options(request: ClientRequest, transmission: Transmission) -> ClientResponse:
-    with concordat.outside():  # this is no call of the application
+    with concordat.outside():  # this request is the library's own, not an application call
         return await request.session.options(
             request.url,
             headers=transmission.headers,

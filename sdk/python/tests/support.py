@@ -1,4 +1,4 @@
-"""Signed requests to a service in this process."""
+"""Helpers for sending signed requests to an in-process service."""
 
 import time
 from collections.abc import Callable, Iterable
@@ -19,7 +19,7 @@ def signed(method: str = "GET", **parameters: Any) -> dict[str, str]:
 
 
 def answer(method: str, request_header: str, value: str) -> dict[str, str]:
-    """Return the headers with which a service reports a value."""
+    """Return signed response headers that carry ``value``, as a service would send them."""
     _, signature = verify_request(method, request_header, [KEY], int(time.time() * 1000))
     return {"Concordat-Receipts": signature.sign_response(value)}
 
@@ -29,7 +29,7 @@ def receipts(response: Any) -> str:
 
 
 def with_routes(options: dict[str, Any]) -> Any:
-    """Let all routes take part, unless the options name some."""
+    """Accept transactions on all routes, unless the options list specific routes."""
     return options if "routes" in options else {"incoming": "accept", **options}
 
 
@@ -40,7 +40,7 @@ def wsgi_client(app: Any, **options: Any) -> httpx.Client:
 
 @concordat.testing.enable()
 def started(django_client: Any) -> Any:
-    """Load Django's middleware, which accepts SQLite only in test mode. The requests are then outside that mode."""
+    """Load Django's middleware in test mode, so that it accepts SQLite. Later requests run outside test mode."""
     django_client.handler.load_middleware(is_async=type(django_client).__name__ == "AsyncClient")
     return django_client
 

@@ -14,7 +14,7 @@ CREATED_BY_THE_LIBRARY = {"Transmission", "IncomingRequest", "Mode", "Reply", "R
 
 
 def describe_function(name: str, function: Any) -> Iterator[str]:
-    """Each optional parameter has a line of its own, because adding one breaks no caller."""
+    """Describe a signature. Optional parameters get their own lines, because adding one is a compatible change."""
     parameters = [each.replace(annotation=each.empty) for each in inspect.signature(function).parameters.values()]
     required = inspect.Signature([each for each in parameters if each.default is each.empty])
     yield f"{name}{required}{' async' if inspect.iscoroutinefunction(function) else ''}"

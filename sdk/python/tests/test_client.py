@@ -1,4 +1,4 @@
-"""The caller, as far as the suite for libraries cannot see it from outside."""
+"""Tests of caller behavior that the black-box suite in test/sdk cannot observe."""
 
 import asyncio
 import functools
@@ -123,7 +123,7 @@ def test_a_transaction_is_named_after_its_function_or_its_place() -> None:
 
 
 def test_a_client_from_before_the_patches_of_gevent_does_not_block_its_greenlets() -> None:
-    """That is the order under gunicorn --preload."""
+    """With gunicorn --preload, the client is created before gevent patches the process."""
     program = """
 import socket, concordat
 with socket.create_server(("127.0.0.1", 0)) as listener:

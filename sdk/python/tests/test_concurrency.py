@@ -1,4 +1,4 @@
-"""A request prepares and settles its databases concurrently. The suite for libraries shows that with real drivers."""
+"""Tests that a request prepares and settles its databases concurrently. test/sdk covers this with real drivers."""
 
 import asyncio
 import contextvars
@@ -39,9 +39,9 @@ class Ledger(Server):
 
     def __init__(self) -> None:
         super().__init__()
-        self.during: dict[str, Callable[[], object]] = {}  # by command
+        self.during: dict[str, Callable[[], object]] = {}  # an action to run during each command
         self.events: list[str] = []
-        self.threads: dict[str, int] = {}  # by event
+        self.threads: dict[str, int] = {}  # the thread on which each event occurred
 
     def lease(self, wait: float) -> Lease:
         return Lease(self, lambda: self._record("release"), lambda: self._record("discard"))

@@ -1,4 +1,4 @@
-"""The library starts without its optional dependencies, and beside versions that it does not support."""
+"""Tests that the library starts without its optional dependencies, and with unsupported versions installed."""
 
 import subprocess
 import sys
@@ -17,7 +17,7 @@ with concordat.testing.enable():
 
 
 def run_isolated(directory: Path, code: str) -> subprocess.CompletedProcess[str]:
-    """Run code that can import only the standard library, this one, and what is in the directory."""
+    """Run code that can import only the standard library, concordat, and the modules in ``directory``."""
     path = f"import sys; sys.path += [{str(Path(concordat.__file__).parents[1])!r}, {str(directory)!r}]\n"
     return subprocess.run([sys.executable, "-I", "-S", "-c", path + code], capture_output=True, text=True)
 

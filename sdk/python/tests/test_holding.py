@@ -1,6 +1,6 @@
-"""Holding, as far as it depends on Python's servers and HTTP clients. The suite for libraries has the protocol.
+"""Tests of holds that are specific to Python's servers and HTTP clients. test/sdk covers the protocol itself.
 
-The tests act as a caller of the service "orders", which uses the library. Its handler calls "stock", which is a fake.
+The tests play the caller of an "orders" service, which uses the library. Its handler calls a fake "stock" service.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ RECEIPT = "shop=id:Run45678:qualifier"
 
 
 def asking_to_hold() -> dict[str, str]:
-    """Return the headers of a first call in a transaction that holds: its list of tickets is present, but empty."""
+    """Return the headers of the first call in a transaction with holds, whose ticket list is present but empty."""
     return signed(tickets={})
 
 
@@ -54,7 +54,7 @@ def tickets_of(incoming: IncomingRequest) -> dict[str, str]:
 
 
 class Stock(ThreadingHTTPServer):
-    """A service that is busy at the first call, holds at the second, and prepares at the end of the hold."""
+    """A fake service that is busy on the first call, begins a hold on the second, and prepares when the hold ends."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), StockHandler)
@@ -254,7 +254,7 @@ def test_a_django_middleware_that_is_not_the_first_cannot_hold() -> None:
 
 
 def test_a_request_that_unknown_code_surrounds_is_not_passed_to_another_worker() -> None:
-    """That code may have put a tenant into a variable of this process."""
+    """The surrounding code may have stored a tenant in a variable that exists only in this process."""
     environ, app = {"wsgi.multiprocess": True}, application(lambda: None)
     with ThreadPoolExecutor() as server:
         called_by_the_server = server.submit(Arrival.from_wsgi, environ, app).result()

@@ -1,4 +1,4 @@
-"""What the middleware must learn from the frameworks, and keep of them."""
+"""Tests of how the middleware interacts with web frameworks, and preserves their behavior."""
 
 import asyncio
 import contextvars
@@ -154,7 +154,7 @@ def test_a_grpc_status_is_a_failure() -> None:
         start("200 OK", [("grpc-status", environ["QUERY_STRING"])])
         return []
 
-    # Only a success is checked for callbacks that could not learn the outcome.
+    # A callback without a database fails only a successful request, which reveals how the status was interpreted.
     assert receipts(wsgi_client(app).get("/?0", headers=signed())) == "failed rollback-only"
     assert receipts(wsgi_client(app).get("/?5", headers=signed())) == "none"
 

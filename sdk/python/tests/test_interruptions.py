@@ -1,4 +1,4 @@
-"""No exception hides a commit. The suite for libraries cancels at random moments, against real databases."""
+"""Tests that no exception can hide a commit. test/sdk also cancels at random moments against real databases."""
 
 import asyncio
 import contextvars
@@ -24,7 +24,7 @@ class TimeLimitError(Exception):
 
 @pytest.fixture
 def committed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Replace the cluster with one that commits everything, and return the ids."""
+    """Replace the cluster with a fake that commits everything, and return the list of committed ids."""
     ids: list[str] = []
 
     async def admit(*arguments: object) -> object:
@@ -50,7 +50,7 @@ def work() -> None:
 @pytest.mark.parametrize("form", ["run", "decorator", "submit"])
 def test_a_signal_in_any_call_after_the_submit(committed: list[str], kind: type[BaseException], form: str) -> None:
     def interrupt(frame: FrameType, event: str, argument: object) -> None:
-        is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR  # it may be closing, which ignores exceptions
+        is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR  # a closing generator would swallow the exception
         is_ours = frame.f_globals["__name__"].startswith("concordat")
         if committed and is_ours and not is_generator and next(calls) == moment:
             raise kind

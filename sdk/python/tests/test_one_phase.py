@@ -1,4 +1,4 @@
-"""What may happen while a one-phase commit is under way (L16). The suite for libraries cannot time that."""
+"""Tests of events during a one-phase commit (L16), which the black-box suite in test/sdk cannot time precisely."""
 
 import asyncio
 import threading
@@ -18,11 +18,11 @@ from concordat._internal.runtime import _tasks
 
 
 class Shop(Server):
-    """A database with a transaction function that writes to it, and the client of a cluster that records its calls."""
+    """A fake database, a transaction function that writes to it, and a client whose cluster calls are recorded."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__()
-        self.during: dict[str, Callable[[], object]] = {}  # by statement
+        self.during: dict[str, Callable[[], object]] = {}  # an action to run during each statement
         self.callbacks: list[str] = []
         self.cluster_calls: list[str] = []
         self.client = concordat.Client(["http://node"])
@@ -115,7 +115,7 @@ def test_an_interrupt_during_the_commit_is_not_reported_as_a_rollback(shop: Shop
     assert isinstance(raised.value.__cause__, concordat.UnknownOutcomeError)
     assert raised.value.__cause__.reason == "ONE_PHASE"
 
-    for thread in set(threading.enumerate()) - threads:  # one would send the report
+    for thread in set(threading.enumerate()) - threads:  # a report would be sent from a new thread
         if not thread.daemon:
             thread.join()
     assert (shop.callbacks, shop.cluster_calls) == ([], [])
@@ -127,7 +127,8 @@ def test_a_cancellation_rolls_back_only_before_the_commit(shop: Shop, is_under_w
         loop, has_ended = asyncio.get_running_loop(), threading.Event()
 
         def cancel() -> None:
-            if threading.current_thread() is not threading.main_thread():  # that of the branch's last step
+            # The branch's final step runs on a worker thread.
+            if threading.current_thread() is not threading.main_thread():
                 loop.call_soon_threadsafe(task.cancel)
                 has_ended.wait()
 

@@ -1,4 +1,4 @@
-"""The adapters of HTTP clients."""
+"""Tests of the HTTP client adapters."""
 
 import ast
 import asyncio
@@ -161,7 +161,7 @@ def test_a_streamed_body_that_breaks_off_fails_the_run_if_the_application_has_se
 
 
 def redirecting_client(kind: str, location: str, seen: list[str]) -> Any:
-    """Return a client for a service whose POST writes and redirects. The path of a GET is its status."""
+    """Return a client for a service whose POST writes and redirects. A GET responds with the status in its path."""
 
     def service(request: Any) -> tuple[int, dict[str, str]]:
         seen.append(str(request.url))
@@ -218,7 +218,7 @@ def test_a_write_before_a_redirect_counts_only_if_the_call_succeeds_at_its_origi
 @pytest.mark.parametrize("module", ["asgi", "starlette", "wsgi", "django/middleware", "httpx", "requests"])
 def test_the_http_adapters_use_only_the_public_interface(module: str) -> None:
     source = (Path(concordat.__file__).parent / "_internal" / "adapters" / f"{module}.py").read_text()
-    leaves_adapters = module.count("/") + 2  # the number of dots in such an import
+    leaves_adapters = module.count("/") + 2  # the leading dots of a relative import that leaves ``adapters``
     imports = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.ImportFrom)]
     names = {alias.name for node in imports if node.level >= leaves_adapters for alias in node.names}
     assert names

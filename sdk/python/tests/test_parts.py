@@ -1,4 +1,4 @@
-"""What the contracts in pyproject.toml cannot see: knowledge that reaches a part without an import."""
+"""Layering rules that the import contracts in pyproject.toml cannot check, because no import is involved."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What a branch sends to PostgreSQL around the application's statements. The suite for libraries has the effects."""
+"""Tests of the SQL that a branch sends to PostgreSQL around application statements. test/sdk checks the effects."""
 
 import asyncio
 import re
@@ -29,7 +29,7 @@ class ServerError(Exception):
 
 
 class Server(Database):
-    """A pool that records what it is sent. It is also its own connection and cursor."""
+    """A fake pool that records the SQL it receives. It doubles as its own connection and cursor."""
 
     autocommit = description = True
 
@@ -73,7 +73,7 @@ class Server(Database):
 
 
 class Call:
-    """A request to a service, with a connection on which each statement commits by itself."""
+    """A request to a service, with a connection in autocommit mode."""
 
     def __init__(self, service: Service, server: Server, tickets: dict[str, str] | None = None) -> None:
         headers = {name.lower(): value for name, value in signed(tickets=tickets).items()}
@@ -93,7 +93,7 @@ class Call:
         return self
 
     def end(self, status: int = 200) -> dict[str, str]:
-        """Return the tickets for the next call of a hold."""
+        """End the request, and return the tickets for the next call in the hold."""
         assert self.incoming.end(status) is None
         return {"orders": self.incoming.receipts.split(";")[1].removeprefix("hold=orders@")}
 

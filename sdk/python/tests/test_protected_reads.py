@@ -1,4 +1,4 @@
-"""A run may go on after a failed call only if its reads are still protected, or are reported."""
+"""Tests that a run can continue after a failed call only if that call's reads stay protected or are reported."""
 
 import asyncio
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ LOST_HOLD = "failed conflict lost-hold;"
 
 
 class Shop(Database):
-    """A pool of PostgreSQL that protects every read. It is also its own connection and cursor."""
+    """A fake PostgreSQL pool in which every read is protected. It doubles as its own connection and cursor."""
 
     autocommit = description = True
 

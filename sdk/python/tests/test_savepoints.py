@@ -1,4 +1,4 @@
-"""Sessions that share a branch, on SQLite's savepoints, against a model."""
+"""Model-based tests of sessions that share a branch, using SQLite's savepoints."""
 
 import random
 import sqlite3
@@ -20,7 +20,7 @@ from concordat._internal.wire.signing import TransactionHeader
 
 
 class Driver:
-    """It behaves like a connection to PostgreSQL, as far as a branch can tell."""
+    """A SQLite connection that looks like a PostgreSQL connection to a branch."""
 
     autocommit = True
     isolation_level = None
@@ -40,7 +40,7 @@ class Driver:
             return
         if sql.startswith("SHOW"):
             sql = "SELECT 'read committed'"
-        if "concordat." in sql or "pg_catalog." in sql:  # no function has a trait, and no read writes
+        if "concordat." in sql or "pg_catalog." in sql:  # stub out the routines: no read has side effects here
             sql = "SELECT 'p=id:Run45678:owner:1:q'" if "name_branch" in sql else "SELECT ''"
         cursor = self.connection.execute("" if sql.startswith("SET LOCAL") else sql)
         self.description, self.fetchall = cursor.description, cursor.fetchall
@@ -78,7 +78,7 @@ def sessions(count: int) -> Iterator[tuple[Request, Driver, list[Connection]]]:
 
 
 def interleave(seed: int, count: int) -> str:
-    """Return how the request ends. If it commits, it must commit what separate connections would have."""
+    """Run a random interleaving and return its outcome. A commit must match what separate connections would produce."""
     choose = random.Random(seed)
     committed: set[int] = set()
     levels: list[list[set[int]]] = [[set()] for _ in range(count)]  # the writes since each open savepoint

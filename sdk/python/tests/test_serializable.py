@@ -1,4 +1,4 @@
-"""The parts of a serializable run that the suite for libraries cannot bring about (L17)."""
+"""Tests of situations in serializable runs (L17) that the black-box suite in test/sdk cannot trigger."""
 
 import asyncio
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ BRANCH = "id:Run45678:owner:1:q"
 
 
 class FailingServer(Server):
-    """It refuses one routine. Its driver takes no batches."""
+    """A fake database in which one routine fails. Its driver does not support batches."""
 
     def __init__(self, routine: str = "none", sqlstate: str = "") -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""What wrapping an engine keeps and refuses."""
+"""Tests of which SQLAlchemy behavior a wrapped engine preserves, and which it rejects."""
 
 import asyncio
 import subprocess
@@ -75,7 +75,7 @@ class Order(Base):
 
 
 class Shop:
-    """It collects its new orders on the session, and announces them after the commit."""
+    """An application that collects new orders on its session, and announces them after the commit."""
 
     def __init__(self, directory: Path, delay: bool | None = True) -> None:
         engine = sqlalchemy.create_engine(f"sqlite:///{directory}/shop", poolclass=sqlalchemy.NullPool)
@@ -120,7 +120,7 @@ def test_a_commit_listener_gets_a_session_of_the_applications_class(in_service: 
 
     @concordat.transaction
     def order() -> None:
-        if in_service and (request := current()):  # there, the response precedes the listeners
+        if in_service and (request := current()):  # a service responds before the listeners run
             concordat.after_commit(lambda: [hook() for hook in request.after_response])
         shop.order(7)
 

@@ -1,4 +1,4 @@
-"""What depends only on the configuration fails when the application starts, and not in its first transaction."""
+"""Tests that configuration errors are reported at startup, rather than in the first transaction."""
 
 import asyncio
 import contextlib
@@ -39,7 +39,7 @@ def start_fastapi(title: str = "FastAPI", **options: Any) -> str:
 
 
 def start_asgi(app: Any) -> str:
-    """Return the message with which the startup fails, or else its event."""
+    """Run lifespan startup. Return the failure message, or the type of the event if there is no message."""
     send = AsyncMock()
     receive = AsyncMock(side_effect=[{"type": "lifespan.startup"}, {"type": "lifespan.shutdown"}])
 
@@ -63,7 +63,7 @@ def test_an_asgi_service_needs_a_key_if_a_route_takes_part() -> None:
 
 
 def test_an_invalid_option_stops_the_start_of_fastapi(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Starlette makes its middleware only when the server begins the lifespan."""
+    """Starlette builds its middleware only when the server starts the lifespan protocol."""
     assert "'acept'" in start_fastapi(incoming="acept")
     assert "'rutes'" in start_fastapi(rutes={})
     assert "32" in start_fastapi(signing_keys=["short"])
@@ -125,7 +125,7 @@ def sync_only(get_response: Any) -> Any:
 
 @concordat.testing.enable()
 def test_django_holds_without_threads_under_asgi() -> None:
-    """Django calls the middleware in front of a synchronous one as under WSGI, so the start cannot tell the server."""
+    """Ahead of sync-only middleware, ours runs synchronously even under ASGI, so startup cannot assume WSGI."""
     middleware = ["concordat.django.Middleware", "test_start.sync_only"]
     with override_settings(MIDDLEWARE=middleware, CONCORDAT_SERVICE={"max_holds": 2}):
         ASGIHandler()

@@ -1,4 +1,4 @@
-"""Test mode. test_django.py has it inside a TestCase."""
+"""Tests of test mode. test_django.py covers its use inside a Django TestCase."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""The cases that all libraries share."""
+"""Runs the test vectors that are shared by the libraries for all languages."""
 
 import json
 from pathlib import Path

@@ -1,8 +1,11 @@
-"""Transactions across services and databases, with the application's own connections and ORM.
+"""Transactions across services and databases, using the application's own connections and ORM.
 
-The modules ``sqlalchemy``, ``django``, ``asgi``, ``wsgi``, ``httpx`` and ``requests`` connect the frameworks of these
-names, and ``adapters`` has an unstable interface for others. ``testing`` needs no cluster.
-Rules such as L5 are those of the specification for libraries, ``docs/design/libraries``.
+Start a transaction with the ``transaction`` decorator or with ``Client.run``. The submodules ``sqlalchemy``,
+``django``, ``asgi``, ``wsgi``, ``httpx`` and ``requests`` integrate those frameworks, and ``adapters`` provides an
+unstable API for integrating others. Use ``testing`` to test your code without a cluster.
+
+A *run* is one execution of a transaction function; every retry is a new run. Rule numbers such as L5 refer to the
+library specification in ``docs/design/libraries``.
 """
 
 from ._internal.adapters import guards as _guards

@@ -1,13 +1,13 @@
-"""The interface with which to connect another web framework or HTTP client. This library's own adapters use only this.
+"""The API for integrating another web framework or HTTP client. The built-in adapters use only this API.
 
-It is unstable: any release may change it. Only ``ServiceOptions`` and ``Route``, the options of every middleware, stay.
+The API is unstable and may change in any release, except for the middleware options ``ServiceOptions`` and ``Route``.
 
-A framework's middleware calls ``Service.check_key`` and ``Service.check_holding`` when the application starts. For
-every request, it calls ``Service.begin``, and then ``hide_header``.
+Middleware for a web framework calls ``Service.check_key`` and ``Service.check_holding`` at application startup. For
+every request, it calls ``Service.begin`` and then ``hide_header``.
 
-A client's adapter makes an ``OutgoingCall`` for every call while ``concordat.in_transaction()`` is true. Otherwise it
-removes a TRANSACTION_HEADER that the application has copied, because that call's work would never commit.
-See examples/aiohttp_client.py.
+An HTTP client adapter creates an ``OutgoingCall`` for every call made while ``concordat.in_transaction()`` is true.
+Outside a transaction, the adapter must remove any TRANSACTION_HEADER that the application has copied into the request,
+because the service would prepare work that is never committed. See examples/aiohttp_client.py.
 """
 
 from ._internal.hold.exchange import Answer, Transmission

@@ -1,4 +1,4 @@
-"""ASGI applications on asyncio, such as those of FastAPI and Starlette."""
+"""Middleware for ASGI applications that run on asyncio, such as FastAPI and Starlette."""
 
 from ._internal.adapters.asgi import Middleware
 

@@ -1,4 +1,4 @@
-"""httpx and httpx2, sync and async."""
+"""Propagates transactions through httpx and httpx2 clients, both sync and async."""
 
 from ._internal.adapters.httpx import wrap
 

@@ -1,4 +1,4 @@
-"""The HTTP client requests."""
+"""Propagates transactions through sessions of the ``requests`` HTTP client."""
 
 from ._internal.adapters.requests import wrap
 

@@ -1,4 +1,4 @@
-"""Tests of code that uses transactions, without a cluster, an agent or a key."""
+"""Test mode, for testing transactional code without a cluster, an agent or a signing key."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ __all__ = ["Mode", "enable", "start"]
 
 @contextmanager
 def enable(*, force_retry: bool = False) -> Iterator[Mode]:
-    """Turn test mode on, in the whole process, for a ``with`` block or a decorated function that is not async.
+    """Enable test mode for the whole process, during a ``with`` block or a decorated synchronous function.
 
-    A run is then an ordinary transaction in each database, which may be SQLite, or a savepoint in the test's own
-    transaction. It commits if the function returns, and then runs its callbacks. Calls carry no header and need no
-    receipts. A request of the framework's test client joins the run in which it is made. Each block has its own
-    payloads and committed ids. docs/guides/testing.md says how the mode differs from production.
+    In test mode, a run uses an ordinary transaction in each database, or a savepoint if the test has already opened a
+    transaction. SQLite is supported too. When the transaction function returns, the run commits and its callbacks are
+    called.
+
+    Outgoing calls carry no transaction header and need no receipts. A request made with the framework's test client
+    joins the current run. Each block records its own payloads and committed ids. See docs/guides/testing.md for the
+    differences from production.
 
     Args:
-        force_retry: Roll back the first run of every transaction that may retry, after its function has returned.
-            That exposes effects that belong in ``after_commit``.
+        force_retry: Roll back the first run of every retryable transaction after its function returns. This exposes
+            side effects that belong in ``after_commit``.
     """
     previous = _testmode.active
     _testmode.active = mode = Mode(force_retry)
@@ -33,9 +36,9 @@ def enable(*, force_retry: bool = False) -> Iterator[Mode]:
 
 
 def start() -> None:
-    """Turn test mode on until the process ends. Call it at the top of conftest.py, or in Django's settings for tests.
+    """Enable test mode until the process exits. Call this at the top of conftest.py, or in Django's test settings.
 
-    An application that wraps an engine of SQLite when it is imported needs this, because no test has begun by then.
-    ``enable`` still gives each test its own options and payloads.
+    You need this if the application wraps a SQLite engine at import time, before any test has started. You can still
+    use ``enable`` to give each test its own options and payloads.
     """
     _testmode.active = Mode(force_retry=False)

@@ -1,4 +1,4 @@
-"""WSGI applications, such as those of Flask."""
+"""Middleware for WSGI applications, such as Flask."""
 
 from ._internal.adapters.wsgi import Middleware
 

@@ -1,10 +1,10 @@
-"""The implementation. Nothing here is public: applications import the modules of the package ``concordat``.
+"""The private implementation. Applications should import only the public modules of ``concordat``.
 
-It has the same parts as the libraries in the other languages, and docs/design/libraries has a page for each. A part
-imports only those before it, which ``make check`` enforces:
+The subpackages match the layout of the libraries for other languages, and each is described by a page in
+docs/design/libraries. A subpackage may import only the ones to its left, which ``make check`` enforces:
 
     wire, cluster, branch, localtx, hold, request, caller, adapters
 
-Below all of them are ``log``, ``context``, ``workers``, and ``runtime``, which lets the same code serve both threads
-and asyncio.
+All of them may use ``log``, ``context``, ``workers`` and ``runtime``. The ``runtime`` module lets the same code run on
+both threads and asyncio.
 """

@@ -1,4 +1,7 @@
-"""Which request the present code works for. Lower parts can only leave it, and request.context reads it."""
+"""The context variable that identifies the current request.
+
+``request.context`` reads the variable. Lower layers only set it to OUTSIDE, to run code outside the transaction.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ context: ContextVar[object] = ContextVar("concordat", default=None)  # a request
 
 
 class Bound(AbstractContextManager[None]):
-    """Sets the context for a block. Every ordinary request passes here, and a class is cheaper than a generator."""
+    """Sets the context for the duration of a ``with`` block.
+
+    Every request uses this, even outside a transaction, so it is a class rather than a slower generator.
+    """
 
     def __init__(self, value: object) -> None:
         self._value: Final = value

@@ -1,4 +1,4 @@
-"""The library's one logger."""
+"""The logger shared by the whole library."""
 
 import logging
 

@@ -1,7 +1,8 @@
-"""The two ways to wait.
+"""Lets the same protocol code run on both blocking threads and asyncio.
 
-The rules are written once, as coroutines that wait only through a Runtime. With Threads they never suspend, so that
-``drive`` can run them without an event loop.
+The protocol logic is written once, as coroutines that do all their waiting through a Runtime. The Asyncio runtime
+suspends them as usual. The Threads runtime blocks instead of suspending, so ``drive`` can run the same coroutines
+without an event loop.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
 Callback = Callable[[], object]
 
-MAX_PAUSE = 0.5  # between two tries, so a request may be given up this long before its deadline
+# The longest backoff, in seconds. A request may therefore be abandoned up to this long before its deadline.
+MAX_PAUSE = 0.5
 
-# Each is called after the application's callbacks have run in a thread of this library.
+# Cleanup functions to call after application callbacks have run on one of the library's threads.
 thread_cleanups: list[Callable[[], object]] = []
 
 _tasks: set[asyncio.Task[Any]] = set()  # the loop keeps only weak references
@@ -32,15 +34,16 @@ _tasks: set[asyncio.Task[Any]] = set()  # the loop keeps only weak references
 
 @functools.cache
 def _executor(process: int) -> ThreadPoolExecutor:
-    """Return the threads of a process, which start on demand. Those of its parent do not survive a fork.
+    """Return the thread pool for a process id. Each process needs its own, because threads do not survive a fork.
 
-    The steps that run here free connections and locks. They must not queue behind work that waits for those, as they
-    could in the loop's default executor.
+    The work submitted here releases connections and locks. In the event loop's default executor, it could be queued
+    behind work that is waiting for those same resources. Threads are started on demand.
     """
     return ThreadPoolExecutor(max_workers=4096, thread_name_prefix="concordat")
 
 
 def drive(step: Step[T]) -> T:
+    """Run a coroutine that never suspends, and return its result."""
     try:
         step.send(None)
     except StopIteration as stop:
@@ -66,14 +69,14 @@ async def resolve(value: Any) -> Any:
 
 
 class WaitQueue:
-    """A fair semaphore for both threads and tasks. Every ``join`` needs a ``leave``, also if its turn never came."""
+    """A fair semaphore for threads and tasks. Pair every ``join`` with a ``leave``, even if the wait times out."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
         self._members: dict[Future[None], int] = {}
 
     def join(self, places: int = 1) -> Future[None]:
-        """Return a future that is done when fewer than ``places`` members are ahead of it."""
+        """Join the queue. The returned future completes once fewer than ``places`` members are ahead of it."""
         turn: Future[None] = Future()
         with self._mutex:
             self._members[turn] = places
@@ -92,27 +95,30 @@ class WaitQueue:
 
 
 class Threads:
+    """The runtime for synchronous code. Its methods block the calling thread and never suspend."""
+
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
     async def block(self, function: Callable[[], T]) -> T:
-        """Call a function that blocks."""
+        """Call a blocking function."""
         return function()
 
     async def until(self, future: Future[None], seconds: float) -> None:
-        """Wait until the future is done, or for that long."""
+        """Wait at most ``seconds`` for the future to complete."""
         futures.wait([future], seconds)
 
     async def delegate(self, other: Runtime, step: Step[T]) -> T:
-        """Run a step that waits through another runtime."""
+        """Run a coroutine that was created for the runtime ``other``."""
         if isinstance(other, Threads):
             return await step
         if other.loop.is_running() and not other.is_current():
             return asyncio.run_coroutine_threadsafe(step, other.loop).result()
-        return asyncio.run(step)  # a blocking handler has made a call with asyncio.run, whose loop is gone
+        # A synchronous handler made the original call with asyncio.run, and that event loop no longer exists.
+        return asyncio.run(step)
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:
-        """Call a transaction function. Only an async one can be cancelled at the timeout."""
+        """Call a transaction function. The timeout is ignored, because only async functions can be cancelled."""
         value = function()
         if inspect.iscoroutine(value):
             value.close()
@@ -124,11 +130,11 @@ class Threads:
             variables.run(asyncio.run, wait_for(value))
 
     async def shield(self, step: Step[T]) -> T:
-        """Run a step to its end. A cancellation ends only the waiting."""
+        """Run a coroutine to completion, even if the code that awaits it is cancelled."""
         return await step
 
     async def wait(self, step: Step[T], seconds: float) -> T | None:
-        """Return the result of a step, or None after some seconds. The step then goes on."""
+        """Return the coroutine's result. After ``seconds``, return None and let it continue in the background."""
         results: list[T] = []
         run = contextvars.copy_context().run
         thread = threading.Thread(target=lambda: results.append(run(drive, step)), name="concordat", daemon=True)
@@ -137,7 +143,7 @@ class Threads:
         return results[0] if results else None
 
     def spawn(self, step: Step[None]) -> None:
-        """Run a step in the background. The interpreter waits for it before it exits."""
+        """Run a coroutine on a background thread, which the interpreter waits for before exiting."""
         threading.Thread(target=_then_clean_up, args=[lambda: drive(step)], name="concordat", daemon=False).start()
 
     def later(self, seconds: float, step: Callable[[], Step[None]]) -> threading.Timer:
@@ -148,6 +154,8 @@ class Threads:
 
 
 class Asyncio:
+    """The runtime for code on an asyncio event loop. The methods are documented in Threads."""
+
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
 
@@ -213,9 +221,9 @@ Runtime = Threads | Asyncio
 
 
 class Backoff:
-    """Pauses that grow from 10 ms. The deadline is a time of time.monotonic.
+    """Exponential backoff that starts at 10 ms. The deadline is a ``time.monotonic()`` value.
 
-    By default they grow slowly, so that a caller does not sleep long past the end of an election.
+    The default growth factor is small, so that a caller does not sleep long past the end of a leader election.
     """
 
     def __init__(self, runtime: Runtime, deadline: float, longest: float = MAX_PAUSE, factor: float = 1.25) -> None:
@@ -223,7 +231,7 @@ class Backoff:
         self._factor = factor
 
     async def pause(self) -> bool:
-        """Return False at once if there is no time for another try."""
+        """Sleep and return True, or return False immediately if the sleep would reach the deadline."""
         if time.monotonic() + self._next >= self._deadline:
             return False
         await self._runtime.sleep(self._next)

@@ -1,7 +1,7 @@
-"""A bounded pool of threads that has no queue: it accepts work only if a thread is free.
+"""A bounded thread pool without a queue: it accepts work only if a thread is free.
 
-ThreadPoolExecutor would queue the work. It also takes shared locks in Python code, where an exception from a signal
-handler can leave them locked. The worst that such an exception can do here is to lose one thread.
+ThreadPoolExecutor is unsuitable because it queues work. It also acquires shared locks in Python code, where an
+exception raised by a signal handler can leave them locked. Here, such an exception can at worst leak one thread.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ import sys
 import threading
 from collections.abc import Callable
 
-MAX_WORKERS = 32  # in each process
+MAX_WORKERS = 32  # per process
 
 
 def offer(function: Callable[[], None]) -> bool:
-    """Start a function on a worker, in a copy of this context, or return False if none is free. It must not raise."""
+    """Start a function on a worker thread, or return False if no worker is free.
+
+    The function runs in a copy of the current context, and must not raise.
+    """
     if _sockets_are_bound_to_thread():
         return False
 
@@ -29,14 +32,17 @@ def offer(function: Callable[[], None]) -> bool:
 
 
 def _sockets_are_bound_to_thread() -> bool:
-    """A gevent socket belongs to one native thread, so only a worker that is a greenlet can use it."""
+    """Return whether gevent has patched sockets but not threads.
+
+    A gevent socket is bound to one native thread, so workers can use it only if they are greenlets.
+    """
     monkey = sys.modules.get("gevent.monkey")
     return bool(monkey and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"))
 
 
 @functools.cache
 def _pool(process: int) -> _Pool:
-    """Threads do not survive a fork, so each process has its own pool."""
+    """Return the pool for a process id. Each process needs its own, because threads do not survive a fork."""
     return _Pool()
 
 
@@ -57,7 +63,8 @@ class _Pool:
 
         worker = _Worker()
         try:
-            # An idle worker must not delay the exit. A busy one has a thread that waits for its result.
+            # An idle worker must not delay interpreter exit. A daemon thread is safe here, because another thread
+            # always waits for a busy worker's result.
             threading.Thread(target=self._serve, args=[worker], name="concordat-worker", daemon=True).start()
         except RuntimeError:  # the system is out of threads, or the interpreter is shutting down
             return None
@@ -73,7 +80,7 @@ class _Worker:
     def __init__(self) -> None:
         self._function: Callable[[], None] | None = None
 
-        # A plain lock is the cheapest signal, and gevent patches it whenever it patches threads.
+        # A plain lock is the cheapest way to wake a thread, and gevent patches locks whenever it patches threads.
         self._wake_up = threading.Lock()
         self._wake_up.acquire()
 

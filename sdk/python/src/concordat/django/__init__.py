@@ -1,8 +1,14 @@
-"""Django. Add this package to INSTALLED_APPS, and in a service ``Middleware`` to the top of MIDDLEWARE.
+"""Django integration.
 
-Every PostgreSQL, MariaDB and MySQL database then takes part. An entry of DATABASES may have a dictionary "CONCORDAT":
-"PARTICIPANT" names the participant if the database has several, "STRICT" refuses work that is neither in a run nor in
-outside(), and "OUTSIDE" keeps the database out of all runs, so that not even a serializable one validates its reads.
+Add this package to INSTALLED_APPS. In a service, also add ``Middleware`` to the top of MIDDLEWARE. Every PostgreSQL,
+MariaDB and MySQL database then participates in transactions.
+
+An entry in DATABASES may contain a "CONCORDAT" dictionary with these options:
+
+- "PARTICIPANT": the participant's name. Required only if the database has several participants.
+- "STRICT": if true, reject any work that is neither in a transaction nor inside ``concordat.outside()``.
+- "OUTSIDE": if true, exclude the database from all transactions. Its writes commit separately, and even a serializable
+  transaction does not validate its reads.
 """
 
 from .._internal.adapters.django import connections as _connections
@@ -10,5 +16,5 @@ from .._internal.adapters.django.middleware import Middleware
 
 __all__ = ["Middleware"]
 
-# This happens on import, so that the middleware cannot be active without it.
+# Install the hooks on import, so that the middleware can never be active without them.
 _connections.install()

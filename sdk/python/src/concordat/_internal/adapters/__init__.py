@@ -1,1 +1,1 @@
-"""One adapter for each framework, HTTP client or ORM. No other part imports one of those."""
+"""The adapters for web frameworks, HTTP clients and ORMs. No other subpackage may import those libraries."""

@@ -1,4 +1,4 @@
-"""ASGI applications on asyncio, such as those of FastAPI and Starlette."""
+"""Middleware for ASGI applications that run on asyncio, such as FastAPI and Starlette."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 
 
 class Middleware:
-    """Let the routes that the options name take part in their callers' transactions. The others refuse them.
+    """ASGI middleware that lets the configured routes join their callers' transactions. Other routes reject them.
 
-    Its response is buffered until the application returns, so the request includes the end of its dependencies. One
-    of more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
-    Starlette's background tasks become after_commit callbacks, and the shutdown of the lifespan waits for those.
+    In a transaction, the response is buffered until the application returns, so the cleanup code of dependencies is
+    part of the transaction too. A response that exceeds 1 MiB or has the type text/event-stream is sent earlier, and
+    any database statement after that point fails. Starlette's background tasks are deferred until the global commit,
+    and lifespan shutdown waits for them.
 
-    A mistake in the configuration fails the startup of the lifespan, or without a lifespan each request. A wrong option
-    raises ValueError or TypeError at once if no event loop is running.
+    A configuration error fails lifespan startup, or every request if the server does not use the lifespan protocol. If
+    no event loop is running, an invalid option raises ValueError or TypeError immediately.
 
     Args:
-        app: The application.
+        app: The ASGI application to wrap.
         options: See ``concordat.adapters.ServiceOptions``.
     """
 
@@ -46,7 +47,8 @@ class Middleware:
         self._options = options
         self._is_configured = self._has_started = False
 
-        # Starlette makes its middleware inside the lifespan, where a server would ignore the error. _start repeats it.
+        # Starlette builds its middleware during the lifespan call, where the server would ignore an exception. In that
+        # case, _start configures the middleware again and reports the error properly.
         try:
             self._configure()
         except Exception:
@@ -76,7 +78,7 @@ class Middleware:
 
         hide_header(scope)
         if request is None:
-            with outside():  # asyncio can pass on the context of the connection's previous request
+            with outside():  # asyncio can leak the context of the previous request on this connection
                 await self.app(scope, receive, send)
         else:
             await _Exchange(request, scope, receive, send).run(self.app)
@@ -84,7 +86,9 @@ class Middleware:
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         try:
             self._start(scope)
-        except Exception as error:  # a server would take an exception to mean that there is no lifespan, and go on
+        except Exception as error:
+            # Report the failure explicitly. A server takes a bare exception to mean that the lifespan protocol is
+            # unsupported, and starts anyway.
             await receive()
             await send({"type": "lifespan.startup.failed", "message": f"concordat: {error}"})
             raise
@@ -102,7 +106,7 @@ class Middleware:
         self._has_started = True
 
     def _obstacle(self, scope: Message) -> str:
-        """Return why the order of Starlette's middleware keeps the service from holding, if it does."""
+        """Return an explanation if the order of Starlette's middleware prevents holds, or "" otherwise."""
         inner = [entry.cls for entry in getattr(scope.get("app", self.app), "user_middleware", ())][1:]
         if type(self) not in inner:
             return ""
@@ -127,7 +131,7 @@ class Middleware:
         return arrival
 
     async def _delay_shutdown(self, receive: Receive) -> Message:
-        """Holds and callbacks come first, because the application closes its pools at the shutdown."""
+        """Finish holds and callbacks before the application sees the shutdown event and closes its pools."""
         message = await receive()
         if message["type"] == "lifespan.shutdown":
             await self._service.astop()
@@ -161,9 +165,11 @@ async def _send_reply(send: Send, reply: Reply, headers: Headers = ()) -> None:
 
 
 class _Exchange:
+    """Runs one transactional request, and buffers the response until its receipts can be added."""
+
     def __init__(self, request: IncomingRequest, scope: Message, receive: Receive, send: Send) -> None:
         self._scope = scope
-        # A server closes the connection after an exception. The caller must not use it for its next call.
+        # Servers close the connection after an exception, so tell the caller not to reuse it.
         self._closing = [("Connection", "close")] if scope.get("http_version") == "1.1" else []
         self._request = request
         self._receive = receive
@@ -180,10 +186,11 @@ class _Exchange:
                 await app(self._scope, self.receive, self.send)
         except BaseException as error:
             if self._started:
-                raise  # the server breaks the connection, so that the caller does not take the response as complete
+                raise  # the server aborts the connection, which tells the caller that the response is incomplete
 
             status = self._buffered[0]["status"] if self._buffered else 0
-            # The caller deals with a failure of the run. A cancellation then is that of an interrupted statement.
+            # A failed run is reported to the caller, so the exception need not be re-raised. A CancelledError then
+            # comes from the library interrupting a statement.
             handled = self._request.failed and isinstance(error, Exception | asyncio.CancelledError)
             await self._start(status if status >= 400 else None, () if handled else self._closing)
             await self._flush()
@@ -226,7 +233,7 @@ class _Exchange:
         return await self._flush()
 
     def _buffered_headers(self) -> Headers:
-        """Return the response's headers, and its trailers if they have come."""
+        """Return the response's headers, plus its trailers if they have arrived."""
         pairs = (
             [*self._buffered[0].get("headers", ()), *self._buffered[-1].get("headers", ())] if self._buffered else []
         )
@@ -234,7 +241,7 @@ class _Exchange:
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:
         self._started = True
-        self._request.pattern = repr(self._scope.get("route"))  # Starlette's, with its path and its handler's name
+        self._request.pattern = repr(self._scope.get("route"))  # Starlette's route shows its path and handler name
         if reply := await self._request.aend(status, self._buffered_headers()):
             self._replaced = True
             await _send_reply(self._send, reply, self._closing if streaming else headers)

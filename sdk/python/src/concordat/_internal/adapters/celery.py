@@ -1,7 +1,7 @@
-"""Refuses to send a Celery task during a run. It would not find the run's rows, and would survive a rollback.
+"""Rejects Celery tasks sent during a run. They would not see the run's writes, and would survive a rollback.
 
-Celery's signals cannot stop a task, because it ignores their exceptions. So this wraps the public Celery.send_task,
-which ``delay`` and ``apply_async`` call.
+Celery's signals cannot block a task, because Celery ignores exceptions from signal handlers. This module therefore
+patches the public method ``Celery.send_task``, which both ``delay`` and ``apply_async`` call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What an ORM gets in place of a DB-API connection during a run. Its transactions are savepoints of the branch."""
+"""The DB-API connection proxy that an ORM receives during a run. Its transactions are savepoints in the branch."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from ..wire.errors import Error
 
 CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
 
-_UNBUFFERED = ("SSCursor", "CursorUseResultMixIn")  # of PyMySQL and mysqlclient
+_UNBUFFERED = ("SSCursor", "CursorUseResultMixIn")  # the unbuffered cursor classes of PyMySQL and mysqlclient
 _SET_TRANSACTION = re.compile(
     r"set transaction (isolation level (?P<level>serializable|\w+ \w+) |read (?P<access>only|write) |, )+"
 )
-_UNSEEN = Statement({"write"})  # what the application sends through a method of the driver that takes no SQL
+_UNSEEN = Statement({"write"})  # stands for driver operations whose SQL the library cannot inspect
 
 _REFUSALS: dict[Trait, str] = {
     "control": (
@@ -44,7 +44,7 @@ _REFUSALS: dict[Trait, str] = {
 
 
 def _is_buffered(kind: object) -> bool:
-    """Return whether a positional argument of ``cursor`` is a class that reads all rows, and not a cursor's name."""
+    """Return whether a positional argument to ``cursor`` is a buffered cursor class, rather than a cursor name."""
     return isinstance(kind, type) and not any(base.__name__ in _UNBUFFERED for base in kind.__mro__)
 
 
@@ -57,14 +57,15 @@ class Connection:
         self._transaction: LocalTransaction | None = None
         self._checkout = Checkout()
         scheduler.checkouts.add(self._checkout)
-        self.on_statement: Callable[[Statement, CursorCall], None] | None = None  # told of each that has succeeded
+        # Called after each successful statement.
+        self.on_statement: Callable[[Statement, CursorCall], None] | None = None
 
         # As in psycopg, these apply to the next transaction.
         self.autocommit = autocommit
         self.isolation_level: object = None
         self.read_only = False
 
-        # In MariaDB and MySQL, so does SET TRANSACTION outside a transaction.
+        # In MariaDB and MySQL, SET TRANSACTION outside a transaction also applies to the next transaction.
         self._next_isolation: Isolation | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -79,14 +80,14 @@ class Connection:
         return attribute
 
     def lend(self, statement: Statement = _UNSEEN) -> None:
-        """Begin the transaction before the application gets the driver, whose statements would commit alone."""
-        # asyncpg has no transaction until SQLAlchemy sends a statement, so the application will not commit.
+        """Begin the transaction before exposing the raw driver, whose statements would otherwise commit separately."""
+        # With asyncpg, no transaction exists until SQLAlchemy sends a statement, so the application expects autocommit.
         is_unused = not (self._transaction and self._transaction.last_statement)
         with self.statement(statement, alone=is_unused and "asyncpg" in type(self._driver).__name__):
             pass
 
     def lend_driver(self) -> None:
-        """Like ``lend``, where the application is about to send SQL that the library cannot see."""
+        """Like ``lend``, for when the application is about to send SQL that the library cannot inspect."""
         self.lend()
         self.branch.unrestorable_session = (
             "that call has used the driver's own connection, where the library cannot see a SET: send its statements "
@@ -94,17 +95,17 @@ class Connection:
         )
 
     def for_cursor(self, driver: Any, is_used: bool) -> Any:
-        """Return a cursor's attribute ``connection``, which would be ``driver`` without the library."""
-        if not is_used:  # after a statement, the ORM itself looks there for notices
+        """Return the value of ``cursor.connection``, which would be ``driver`` without this library."""
+        if not is_used:  # after a statement, the ORM itself reads this attribute to collect notices
             self.lend()
         if self.request.hold:
-            return self  # a SET on the driver's own connection would reach the next call unseen
+            return self  # a SET on the raw connection would leak into the next call undetected
 
         self._scheduler.note_exposed_driver()
         return driver
 
     def cursor(self, *args: Any, **options: Any) -> Cursor:
-        if not self.branch.connected:  # the driver's connection may have another user by now
+        if not self.branch.connected:  # another request may be using the driver's connection by now
             self.request.state.check()
 
         # An unbuffered or server-side cursor would block the other statements of the request, or the prepare.
@@ -134,7 +135,7 @@ class Connection:
         self._end(commit=False)
 
     def note_silent_rollback(self, savepoint: str | None) -> None:
-        """Precede an ORM's rollback that the application takes for a commit: of the transaction, or to a savepoint."""
+        """Record that the ORM is about to roll back a transaction or savepoint without telling the application."""
         if transaction := self._transaction:
             by_name = {each.name.strip('"`'): each for each in transaction.savepoints}
             to = by_name.get(savepoint or "")
@@ -173,12 +174,12 @@ class Connection:
         return self._scheduler.statement(transaction, statement)
 
     def control(self, statement: Statement) -> bool:
-        """Carry out a statement that controls the local transaction. Return False if the database must see it."""
+        """Emulate a transaction control statement. Return False if it must be sent to the database instead."""
         if modes := _SET_TRANSACTION.fullmatch(statement.outline):
             return self._set_transaction(parse_level(modes["level"]), modes["access"])
         if self._commits_each_statement:
             return False
-        if statement.outline == "begin ":  # as SQLAlchemy's recipe for SQLite sends it
+        if statement.outline == "begin ":  # sent by SQLAlchemy's documented workaround for SQLite
             return not self.begin().last_statement
         return statement.savepoint is not None and self._savepoint(*statement.savepoint)
 
@@ -200,20 +201,20 @@ class Connection:
     def _savepoint(self, verb: str, name: str) -> bool:
         savepoints, transaction = self._scheduler.savepoints, self.begin()
         if transaction.aborted and verb != "rollback":
-            return False  # PostgreSQL refuses it
+            return False  # let PostgreSQL report the error
         if verb == "savepoint":
             savepoints.set_savepoint(transaction, name)
             return True
 
         indexes = [i for i, savepoint in enumerate(transaction.savepoints) if savepoint.name == name]
         if not indexes:
-            return False  # the database refuses it
+            return False  # let the database report the unknown savepoint
         (savepoints.release_savepoint if verb == "release" else savepoints.roll_back_to)(transaction, indexes[-1])
         return True
 
 
 class Cursor:
-    concordat_joined = True  # visible through the ORM's own wrappers
+    concordat_joined = True  # a marker that, unlike the class, is visible through the ORM's cursor wrappers
     _connection: Connection
     _cursor: Any
     _last: Statement | None
@@ -272,8 +273,9 @@ class Cursor:
             self._cursor.close()
             return
 
-        # The driver reads them now, and the ORM would hide an error among them.
-        with branch.lock if branch.database.blocks else nullcontext():  # SQLAlchemy also closes outside its greenlet
+        # Closing makes the driver read the remaining results. The ORM would swallow an error among them.
+        # Only blocking drivers take the lock, because SQLAlchemy may close an async cursor outside its greenlet.
+        with branch.lock if branch.database.blocks else nullcontext():
             try:
                 self._cursor.close()
             except Exception as error:
@@ -281,7 +283,7 @@ class Cursor:
                 raise branch.state.forbid(f"a statement has failed after its first result: {error}", error) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
-        if hasattr(query, "as_string"):  # composed with psycopg's module sql
+        if hasattr(query, "as_string"):  # built with psycopg's sql module
             query = query.as_string(self._cursor)
         sql = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
         return analyze(sql, self._connection.branch.dialect, parameters)
@@ -298,9 +300,10 @@ class Cursor:
 
 @functools.cache
 def _psycopg2_cursor_class(base: Any) -> type[Cursor]:
-    """Return a Cursor that is also a cursor of psycopg2, whose functions in C accept nothing else.
+    """Return a Cursor class that also inherits from psycopg2's cursor, as psycopg2's C functions require.
 
-    They use it to quote names, as in composed SQL, and to register types. All else goes to the wrapped cursor.
+    Those functions use the cursor to quote identifiers in composed SQL, and to register types. Everything else is
+    delegated to the wrapped cursor.
     """
     own = {*vars(Cursor), *Cursor.__annotations__, *vars(object)}
 
@@ -309,7 +312,7 @@ def _psycopg2_cursor_class(base: Any) -> type[Cursor]:
             Cursor.__init__(self, connection, cursor)
             base.__init__(self, cursor.connection)
 
-            # register_type writes to the types of this object, and the wrapped cursor must convert its rows with them.
+            # register_type adds converters to this object. Share them with the wrapped cursor, which reads the rows.
             if cursor.string_types is None:
                 cursor.string_types = {}
             base.string_types.__set__(self, cursor.string_types)

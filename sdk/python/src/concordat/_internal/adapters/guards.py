@@ -1,4 +1,4 @@
-"""Loads the adapters that refuse escaping work. An application that has wrapped nothing needs them most."""
+"""Loads the adapters that stop work from escaping a transaction, even if the application has wrapped nothing."""
 
 from __future__ import annotations
 
@@ -12,16 +12,19 @@ _SQLALCHEMY, _CELERY = f"{__package__}.sqlalchemy.sessions", f"{__package__}.cel
 
 
 def install_guards() -> None:
-    """Guard the frameworks that the application has imported by now."""
+    """Install guards for the frameworks that the application has imported so far."""
     if "sqlalchemy" in sys.modules and _SQLALCHEMY not in sys.modules:
-        with suppress(ImportError):  # an older SQLAlchemy
+        with suppress(ImportError):  # the installed SQLAlchemy is too old
             importlib.import_module(_SQLALCHEMY)
     if "celery.app.base" in sys.modules:
         importlib.import_module(_CELERY)
 
 
 def check_django() -> None:
-    """Django's adapter cannot be loaded this late, because other threads may have their connections already."""
+    """Raise if Django is in use without its adapter.
+
+    It is too late to load the adapter automatically, because other threads may already have connections.
+    """
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is not None and settings.configured and "concordat.django" not in sys.modules:
         raise Error('Django\'s ORM would commit at once: add "concordat.django" to INSTALLED_APPS')

@@ -1,4 +1,4 @@
-"""httpx and httpx2, sync and async. They have the same interface, so this module imports neither."""
+"""The adapter for httpx and httpx2, sync and async. Both have the same interface, so this module imports neither."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ ClientT = TypeVar("ClientT")
 
 
 def wrap(client: ClientT) -> ClientT:
-    """Make the calls of a Client or AsyncClient during a run a part of it, and return the client. Its settings stay.
+    """Make a Client or AsyncClient propagate the active transaction, and return the same client.
 
-    A call then waits at most until the run's timeout, and raises MissingReceiptError if its service takes no part.
+    The client keeps its configuration. In a transaction, a call's timeouts are capped at the run's remaining time, and
+    calling a service that does not participate raises MissingReceiptError.
 
     Raises:
-        TypeError: It is no client of a known version of httpx or httpx2.
+        TypeError: The argument is not a client from a supported version of httpx or httpx2.
     """
-    # The public ways do not suffice. Event hooks do not see a call that fails, and a transport that is passed to the
-    # constructor silently discards verify, limits and proxies.
+    # The public extension points are not enough. Event hooks do not see failed calls, and passing a custom transport to
+    # the constructor silently discards the verify, limits and proxy settings.
     select = getattr(client, "_transport_for_url", None)
     if select is None:
         raise TypeError(f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x")
@@ -37,7 +38,7 @@ def wrap(client: ClientT) -> ClientT:
 
 
 def _as_one_call(client: Any) -> Any:
-    """Wrap the method ``send``, which follows the redirects."""
+    """Wrap the client's ``send`` method, so that a request and its redirects form one OutgoingCall."""
 
     def call() -> AbstractContextManager[object]:
         return OutgoingCall() if in_transaction() else nullcontext()
@@ -73,7 +74,7 @@ def _has_content(request: Any) -> bool:
 
 
 def _is_connect_error(error: Exception) -> bool:
-    """httpx and httpx2 each have their own classes."""
+    """Match by class name, because httpx and httpx2 define separate exception classes."""
     return type(error).__name__ in ("ConnectError", "ConnectTimeout")
 
 
@@ -84,13 +85,13 @@ def _current_call() -> OutgoingCall:
 
 
 def _without_header(request: Any) -> Any:
-    """With a header that is copied from the incoming request, the service would prepare work that never commits."""
+    """Remove a copied transaction header, which would make the service prepare work that is never committed."""
     request.headers.pop(TRANSACTION_HEADER, None)
     return request
 
 
 class _WatchedStream:
-    """Tells a call if its body breaks off. With ``client.stream``, that happens after ``send`` has returned."""
+    """Notifies the call if reading the body fails. With ``client.stream``, that happens after ``send`` returns."""
 
     def __init__(self, stream: Any, call: OutgoingCall) -> None:
         self._stream = stream
@@ -103,7 +104,7 @@ class _WatchedStream:
     async def __aiter__(self) -> AsyncIterator[bytes]:
         chunks = aiter(self._stream)
         while True:
-            # The yield stays outside, because asyncio may cancel a generator that the application has abandoned.
+            # Yield outside the block, because asyncio may cancel a generator that the application has abandoned.
             with self._call.reading_body():
                 chunk = await anext(chunks, None)
             if chunk is None:
@@ -119,7 +120,7 @@ class _WatchedStream:
 
 @functools.cache
 def _watched_class(original: type) -> Any:
-    """httpx and httpx2 each insist on their own base classes."""
+    """Return a _WatchedStream subclass with the original's base classes, which httpx and httpx2 check for."""
     bases = [base for base in original.__mro__ if base.__name__ in ("SyncByteStream", "AsyncByteStream")]
     return type(_WatchedStream.__name__, (_WatchedStream, *bases), {})
 
@@ -185,13 +186,14 @@ class _Transport:
         return _watch_body(response, call)
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
-        """Return a new request, because the application may send its own again outside the run."""
+        """Build a new request, because the application may reuse the original outside the run."""
         sent = type(request)("OPTIONS", request.url)
         if not transmission.ends_hold:
             vars(sent).clear()
             vars(sent).update(vars(request), headers=request.headers.copy())  # copy.copy would drop the body
         sent.headers.update(transmission.headers)
-        if self._client.is_closed:  # as after `with httpx.Client()`: its pool would keep the new connection for ever
+        # A hold can outlive a `with httpx.Client()` block. The closed client's pool would leak the new connection.
+        if self._client.is_closed:
             sent.headers["Connection"] = "close"
 
         limit = transmission.timeout

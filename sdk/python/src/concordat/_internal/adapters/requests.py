@@ -1,4 +1,4 @@
-"""requests."""
+"""The adapter for the ``requests`` HTTP client."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ SessionT = TypeVar("SessionT", bound=requests.Session)
 
 
 def wrap(session: SessionT) -> SessionT:
-    """Make a session's calls during a run a part of it, and return the session. Its adapters stay, also later ones.
+    """Make a session propagate the active transaction, and return the same session.
 
-    A call then waits at most until the run's timeout, and raises MissingReceiptError if its service takes no part.
+    Its transport adapters keep working, including any that are mounted later. In a transaction, a call's timeouts are
+    capped at the run's remaining time, and calling a service that does not participate raises MissingReceiptError.
     """
     register_client()
     get_adapter, send = session.get_adapter, session.send
@@ -31,7 +32,8 @@ def wrap(session: SessionT) -> SessionT:
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        # In outside work, the service would prepare what never commits. In a run, the adapter adds a new header.
+        # Remove any copied header. Outside a run, it would make the service prepare work that is never committed.
+        # Inside a run, the adapter adds a fresh one.
         request.headers.pop(TRANSACTION_HEADER, None)
 
         # requests follows a redirect by calling this method again.
@@ -67,7 +69,7 @@ class _Adapter:
             sent.headers.update(transmission.headers)
 
             response = self._adapter.send(sent, timeout=_limit(timeout, transmission.timeout), **options)
-            vars(response).update(request=request, connection=self)  # digest authentication sends again through these
+            vars(response).update(request=request, connection=self)  # digest authentication uses these to resend
             receipts = response.headers.get(RECEIPTS_HEADER)
             return Answer(response, response.status_code, receipts, lambda: response.content, response.close)
 
@@ -86,7 +88,7 @@ class _Adapter:
 
 
 def _watch_body(raw: Any, call: OutgoingCall) -> None:
-    """Tell the call if a streamed body breaks off. It is a response of urllib3, or any file."""
+    """Notify the call if reading a streamed body fails. ``raw`` is a urllib3 response or any file-like object."""
     for name in "read", "read1":
         if hasattr(raw, name):
             setattr(raw, name, call.reading_body()(getattr(raw, name)))
@@ -101,7 +103,7 @@ def _watch_body(raw: Any, call: OutgoingCall) -> None:
 
 
 def _is_connect_error(error: Exception) -> bool:
-    """requests also raises ConnectionError for a connection that breaks later. Only urllib3's reason tells which."""
+    """Check urllib3's underlying error, because requests also raises ConnectionError for broken connections."""
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return isinstance(reason, NewConnectionError | ConnectTimeoutError)
 
@@ -124,7 +126,7 @@ def _with_body_in_memory(request: requests.PreparedRequest) -> requests.Prepared
 
 
 def _limit(timeout: Any, limit: float) -> Any:
-    if timeout is not None and not isinstance(timeout, int | float | tuple):  # an object of urllib3
+    if timeout is not None and not isinstance(timeout, int | float | tuple):  # a urllib3 Timeout object
         return timeout
     pair = timeout if isinstance(timeout, tuple) else (timeout, timeout)
     return tuple(limit if seconds is None else min(seconds, limit) for seconds in pair)

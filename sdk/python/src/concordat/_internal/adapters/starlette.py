@@ -1,6 +1,7 @@
-"""What ASGI does not show of Starlette and FastAPI: handled exceptions, and background tasks.
+"""Detects handled exceptions and background tasks in Starlette and FastAPI, which ASGI middleware cannot see.
 
-Starlette has no hook for either. So this wraps ``__call__`` of public classes, with no effect outside a transaction.
+Starlette has no hook for either, so this module patches ``__call__`` on its public classes. The patches have no effect
+outside a transaction.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ def install() -> None:
 
 
 def threads() -> float:
-    """Return how many threads run the handlers that are not async."""
+    """Return the size of the thread pool that runs synchronous handlers."""
     return anyio.to_thread.current_default_thread_limiter().total_tokens
 
 
 @functools.cache
 def _watch_exceptions() -> None:
-    """Notice an exception on its way to the application's middleware, which may answer with a success."""
+    """Detect exceptions before they reach the application's middleware, which might turn them into a success."""
     original = ExceptionMiddleware.__call__
 
     @functools.wraps(original)
@@ -73,10 +74,10 @@ def _join(response: Response) -> Response:
     if error and not is_redirect:
         report_exception(error)
 
-    # A background task expects the handler's work to be committed. FastAPI also passes empty lists of them.
+    # Background tasks expect the handler's work to be committed, so defer them. FastAPI may attach an empty task list.
     background = getattr(response, "background", None)
     if background is not None and getattr(background, "tasks", None) != []:
         add_background_task(background.__call__)
-        response = copy.copy(response)  # the application may use it again
+        response = copy.copy(response)  # the application may reuse the response object
         response.background = None
     return response

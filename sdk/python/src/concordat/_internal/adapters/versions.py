@@ -1,7 +1,7 @@
-"""The versions of frameworks that the adapters support.
+"""The framework versions that the adapters support.
 
-An adapter checks the lower bound before it imports its framework, whose own ImportError would name no remedy. A newer
-version is refused only if it lacks a private part that the adapter needs.
+Each adapter checks the minimum version before importing from its framework, because a plain ImportError would not tell
+the user what to do. A newer version is rejected only if it lacks an internal API that the adapter needs.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import re
 
-# For each module: the first version that has what the adapter imports, and what an error asks for.
+# For each module: the oldest version that the adapter can import, and the versions to recommend in error messages.
 _SUPPORTED = {
     "django": ((5, 2), "Django 5.2 to 6.1"),
     "sqlalchemy": ((2, 0), "SQLAlchemy 2.0 or 2.1"),

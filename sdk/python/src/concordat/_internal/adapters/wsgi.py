@@ -1,4 +1,4 @@
-"""WSGI applications, such as those of Flask."""
+"""Middleware for WSGI applications, such as Flask."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 
 class Middleware:
-    """Let the routes that the options name take part in their callers' transactions. The others refuse them.
+    """WSGI middleware that lets the configured routes join their callers' transactions. Other routes reject them.
 
-    Its response is buffered until it is complete. One of more than 1 MiB or of the type text/event-stream is sent
-    earlier, and its statements fail from then on. A process that exits normally waits for its after_commit callbacks,
-    and rolls back its holds.
+    In a transaction, the response is buffered until it is complete. A response that exceeds 1 MiB or has the type
+    text/event-stream is sent earlier, and any database statement after that point fails. On a normal exit, the process
+    waits for pending ``after_commit`` callbacks and rolls back its holds.
 
-    WSGI does not tell when an application begins to serve, and commands such as ``flask db upgrade`` load it without
-    a key. So a missing key raises ValueError only at each request, with or without a transaction.
+    WSGI has no startup event, and commands such as ``flask db upgrade`` load the application without a signing key. A
+    missing key is therefore reported late: every request raises ValueError, whether or not it is in a transaction.
 
     Args:
-        app: The application. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app, routes=...)``.
+        app: The application to wrap. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app, routes=...)``.
         options: See ``concordat.adapters.ServiceOptions``.
     """
 
@@ -82,14 +82,14 @@ class Middleware:
         return arrival
 
     def _default_name(self) -> str:
-        application = getattr(self.app, "__self__", self.app)  # of Flask's method wsgi_app
+        application = getattr(self.app, "__self__", self.app)  # Flask's wsgi_app is a bound method
         flask = sys.modules.get("flask")
         return application.name if flask and isinstance(application, flask.Flask) else ""
 
 
 @functools.cache
 def _watch_flask() -> None:
-    """Notice the rule that a request has matched, and the exceptions that an error handler turns into a response."""
+    """Record each request's URL rule, and detect exceptions that an error handler turns into a response."""
     from flask import Flask, request, request_started
     from werkzeug.exceptions import HTTPException
 
@@ -99,7 +99,7 @@ def _watch_flask() -> None:
 
     request_started.connect(note_rule, weak=False)
 
-    # Flask has a signal only for the exceptions that no handler takes.
+    # Flask's signal fires only for unhandled exceptions, so patch the method instead.
     original = Flask.handle_user_exception
 
     @functools.wraps(original)
@@ -113,7 +113,7 @@ def _watch_flask() -> None:
 
 
 def _is_computed(body: Iterable[bytes], environ: dict[str, Any]) -> bool:
-    """Return False for a list or a file, which a server sends better if it recognizes them."""
+    """Return whether a body is generated lazily. Lists and files stay unwrapped, so the server can optimize them."""
     return not (isinstance(body, Sized) or hasattr(body, "read") or type(body) is environ.get("wsgi.file_wrapper"))
 
 
@@ -123,7 +123,7 @@ def _reply(start_response: StartResponse, reply: Reply) -> list[bytes]:
 
 
 class _Body:
-    """The server reads and closes a body after the middleware has returned. That code needs the request's context."""
+    """Iterates and closes a response body in the request's context, even after the middleware has returned."""
 
     def __init__(self, body: Iterable[bytes], context: Callable[[], AbstractContextManager[None]]) -> None:
         self._body = body
@@ -146,6 +146,8 @@ class _Body:
 
 
 class _Exchange:
+    """Runs one transactional request, and buffers the response until its receipts can be added."""
+
     def __init__(self, request: IncomingRequest) -> None:
         self._request = request
         self._status = "500 Internal Server Error"
@@ -161,7 +163,7 @@ class _Exchange:
                 self._body = _Body(app(environ, self._start), request.context)
             self._buffer()
         except BaseException as error:
-            handled = request.failed and isinstance(error, Exception)  # by the caller
+            handled = request.failed and isinstance(error, Exception)  # the caller handles a failed run
             reply = request.end(None, responds=handled)
             self.close()
             if reply and handled:

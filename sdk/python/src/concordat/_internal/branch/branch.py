@@ -1,4 +1,4 @@
-"""A branch: the one real transaction of a request in one database. The dialects' subclasses have the SQL."""
+"""The life cycle of a branch: a request's single real transaction in one database. Subclasses supply the SQL."""
 
 from __future__ import annotations
 
@@ -35,32 +35,36 @@ from .statement import Statement
 
 T = TypeVar("T")
 
-_SCHEMA_VERSION = 1  # of the database's routines, as this library needs them
-MARKER_LIFE = 60  # for how many seconds after the timeout a database remembers the commit of a watched branch
+_SCHEMA_VERSION = 1  # the version of the stored routines that this library requires
+MARKER_LIFE = 60  # seconds after the timeout for which the database remembers that a watched branch committed
 
 
 class OnePhaseOutcome(enum.Enum):
-    """What has become of a one-phase commit (L16)."""
+    """The outcome of a one-phase commit (L16)."""
 
     COMMITTED = enum.auto()
     ROLLED_BACK = enum.auto()
-    UNKNOWN = enum.auto()  # the database has told neither
+    UNKNOWN = enum.auto()  # the database confirmed neither a commit nor a rollback
 
 
 class Branch(ABC):
-    """``lock`` guards the connection. The methods for local transactions expect it, and the others take it."""
+    """A database transaction that is connected, begun, prepared or rolled back, and finally closed.
+
+    ``lock`` guards the connection. Local transactions must hold it when they call the methods in their section below.
+    The other public methods acquire it themselves.
+    """
 
     lease: Lease
-    is_bound_to_thread = False  # no worker may use the connection
+    is_bound_to_thread = False  # if True, worker threads must not use the connection
 
-    # What local transactions need to know. Unlike the facts of a Dialect, none of these applies in test mode.
-    saves_settings = False  # the database has the routines that end a SET LOCAL
+    # Capabilities that local transactions depend on. They are not part of Dialect, because none applies in test mode.
+    saves_settings = False  # the database provides the routines that undo a SET LOCAL
     shares_reads = False  # plain reads may share a savepoint
     keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
-    cached_subtransactions: int | None = None  # more savepoints with writes slow down other sessions
+    cached_subtransactions: int | None = None  # beyond this many savepoints with writes, other sessions slow down
 
     def __init__(self, state: RunState, database: Database, step: int | None) -> None:
-        """``step`` is the number of the call in progress if the branch may be held, or else None."""
+        """``step`` is the index of the current call within its hold, or None if the branch will not be held."""
         self.state = state
         self.database = database
         self.dialect = database.dialect
@@ -68,54 +72,56 @@ class Branch(ABC):
 
         self.connected = False
         self.begun = False
-        self.watched = False  # a service will ask for its outcome
-        self.watched_until = 0  # in milliseconds since 1970, once a watched branch is being prepared
+        self.watched = False  # the service will poll for this branch's outcome, in order to run callbacks
+        self.watched_until = 0  # when that polling ends, in Unix milliseconds; set just before the prepare
         self.name = ""
         self.receipt = ""  # set while the branch is, or may be, prepared
         self.one_phase: OnePhaseOutcome | None = None  # set once the database is asked to commit in one phase
-        self.commit_error: BaseException | None = None  # of that commit
+        self.commit_error: BaseException | None = None  # the error from a failed one-phase commit
 
-        self.is_open = False  # there is something to roll back
-        self._broken: BaseException | None = None  # why the state of the connection is unknown
+        self.is_open = False  # a database transaction is open, and can be rolled back
+        self._broken: BaseException | None = None  # the error that left the connection in an unknown state
         self._interrupt: Callable[[], object] | None = None
         self._deferred: list[str] = []
-        self._isolation: Isolation | None = None  # None is the session's level
+        self._isolation: Isolation | None = None  # None means the session's default level
         self._limits_own_waits = False
-        self._looked_like_write = False  # a statement of this request
-        self._made_query = False  # a statement of any call was not INSERT, UPDATE, DELETE or REPLACE
+        self._looked_like_write = False  # a statement of this request looked like a write
+        self._made_query = False  # some call sent a statement other than INSERT, UPDATE, DELETE or REPLACE
         self._independent = False
-        self.twin: Database | None = None  # another pool for the same database that its request or hold has used
-        self._failure: Failure | None = None  # that this database has caused
-        self.is_writer = False  # a statement of any call has looked like a write
+        self.twin: Database | None = None  # another pool for the same database, used by the same request or hold
+        self._failure: Failure | None = None  # the run's failure, if this database caused it
+        self.is_writer = False  # a statement of this or an earlier call looked like a write
         self.changed_session = False
-        self.tracks_settings = False  # the database lists settings to compare, or a statement has named one to restore
+        # True if the database lists settings to monitor, or a statement changed a setting that must be restored.
+        self.tracks_settings = False
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
-        # What ``end`` leaves for ``close``.
+        # State that ``end`` passes on to ``close``.
         self._settled = False
         self._was_interrupted = False  # the server may still be running a statement
         self._give_back: Callable[[], object] | None = None  # releases or discards the connection
 
-        # For a branch that stays open over several calls.
+        # State of a held branch, which stays open across several calls.
         self.step = step
-        self.held = False  # it has outlived the call that began it
-        self.unrestorable_session = ""  # how a call has changed the session for good
-        self._steps: list[int] = []  # each has an open savepoint
-        self._in_call = False  # this call has its savepoint
-        self.rolled_back_locking_read = False  # in this call, with nothing else to undo, as when a session is closed
+        self.held = False  # the branch has outlived the call that began it
+        self.unrestorable_session = ""  # if a call changed the session irreversibly, an explanation for the error
+        self._steps: list[int] = []  # the steps that have an open savepoint on this connection
+        self._in_call = False  # the current call has set its savepoint
+        # The current call rolled back a transaction that had only locked rows, for example by closing an ORM session.
+        self.rolled_back_locking_read = False
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
         return await self.database.run(self.state.runtime, functools.partial(method, *args))
 
     @property
     def is_prepared_even_if_only_read(self) -> bool:
-        """Either somebody will ask for its outcome, or its reads must stay protected until the decision (L17)."""
+        """True if the service will poll for the outcome, or if reads must stay protected until the decision (L17)."""
         return self.watched or self.state.header.serializable
 
-    # From its first use to its end.
+    # Life cycle.
 
     def connect(self, lease: Callable[[float], Lease], holds_nothing: bool) -> None:
-        """Take a connection, unless the branch has one. ``holds_nothing`` says that the run has no locks so far."""
+        """Acquire a connection if the branch has none. ``holds_nothing`` means that the run holds no locks yet."""
         state = self.state
         with self.lock:
             state.check()
@@ -124,7 +130,7 @@ class Branch(ABC):
             if self.connected:
                 return
 
-            # Pools can deadlock as rows do, but not with a run that holds nothing yet.
+            # Waiting for a pool can deadlock just like waiting for a row, unless the run holds no locks yet.
             wait = state.remaining() if holds_nothing else state.connection_timeout
             try:
                 with Bound(OUTSIDE):
@@ -145,7 +151,7 @@ class Branch(ABC):
                 self._take_connection()
 
     def request_has_written(self, last_turn: AbstractContextManager[None]) -> bool:
-        """End the request's local transactions, and return whether it may have written here."""
+        """End the request's local transactions, and return whether the request may have written to this database."""
         try:
             with last_turn, self.fragile():
                 is_in_use = self.is_open and (self._in_call or not self.held)
@@ -154,16 +160,18 @@ class Branch(ABC):
             return True
 
     def abandon(self) -> None:
+        """Interrupt any running statement, and roll the branch back."""
         with self.state.mutex:
             if interrupt := self._interrupt:
-                self._broken = TimeoutError("the statement was interrupted")  # and the interruption may arrive late
+                # The cancellation may arrive late and hit another statement, so the connection cannot be reused.
+                self._broken = TimeoutError("the statement was interrupted")
         if interrupt:
             with suppress(Exception):
                 interrupt()
         self.close(commit=False)
 
     def close(self, commit: bool | None) -> bool:
-        """End the branch unless ``end`` has, and return the connection. Return whether nothing is left to settle."""
+        """End the branch if necessary, and release its connection. Return True if nothing is left to settle."""
         with self.lock, Bound(OUTSIDE):
             try:
                 self._end(commit)
@@ -172,11 +180,11 @@ class Branch(ABC):
             return self._settled or not self.receipt
 
     def needs_ending(self, commit: bool | None) -> bool:
-        """Return whether ``end`` has a commit or a rollback to send."""
+        """Return whether ``end`` would send a commit or a rollback."""
         return self.connected and (self.is_open or (bool(self.receipt) and commit is not None))
 
     def end(self, commit: bool | None) -> None:
-        """Roll back an open branch, or settle a prepared one unless commit is None. ``close`` must follow."""
+        """Roll back an open branch, or settle a prepared one unless ``commit`` is None. Call ``close`` afterwards."""
         with self.lock, Bound(OUTSIDE):
             self._end(commit)
 
@@ -195,7 +203,7 @@ class Branch(ABC):
                 if self._failure:
                     self._failure.participant = self._participant_name()
 
-                # In a hold, the application's own reset of a setting may have been undone with its call.
+                # In a hold, rolling back a call may also have undone the application's own reset of a setting.
                 may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
                 if not self._broken and not may_leak and self._restore_connection():
                     self._give_back = self.lease.release
@@ -219,13 +227,13 @@ class Branch(ABC):
                 self._stop_statement()
 
     def outcome(self) -> object:
-        """Return the answer of the routine branch_outcome, after the branch has returned its connection."""
+        """Ask the database for the branch's outcome. This works after the branch has released its connection."""
         return self.database.query(self._outcome_query())[0][0]
 
-    # The savepoints of a hold's calls (H3).
+    # Held branches, in which every call runs inside its own savepoint (H3).
 
     def hand_over(self, state: RunState, step: int | None) -> Branch:
-        """Return the object that continues this branch. This one, which a handler may have kept, is closed."""
+        """Move the branch to a new object. The old object is closed, in case a handler kept a reference to it."""
         successor = copy.copy(self)
         self.connected = self.is_open = False
 
@@ -236,7 +244,7 @@ class Branch(ABC):
         return successor
 
     def _resume(self) -> None:
-        """Begin a later call."""
+        """Start a later call on a held branch."""
         if self.unrestorable_session:
             raise self.state.forbid(
                 "this call would inherit the database session of an earlier call, perhaps with another tenant, "
@@ -248,17 +256,17 @@ class Branch(ABC):
             raise self._lost()
 
     def _call_savepoint(self) -> list[str]:
-        """A call of a hold must be undone alone if it fails, or if its response is lost."""
+        """Return the SQL for the call's savepoint, which can undo the call if it fails or its response is lost."""
         return [] if self.step is None else [f"SAVEPOINT concordat_call_{self.step}"]
 
     def _enter_call(self) -> None:
-        """Follow ``_call_savepoint``, once that is sent or deferred."""
+        """Record that the statement from ``_call_savepoint`` has been sent or deferred."""
         if self.step is not None:
             self._steps.append(self.step)
             self._in_call = True
 
     def end_call(self, last_turn: AbstractContextManager[None], succeeded: bool) -> bool:
-        """Make the branch fit for the next call, or record a failure. Return whether this call leaves writes."""
+        """Make the branch ready for the next call, or record a failure. Return whether this call left any writes."""
         try:
             with last_turn:
                 if succeeded and self.connected and self.watched and not self.is_open:
@@ -267,7 +275,7 @@ class Branch(ABC):
                     return False
 
                 with self.fragile():
-                    if not succeeded:  # the snapshot stays, because the caller may rely on what the call has read
+                    if not succeeded:  # keep the snapshot, because the caller may rely on what the failed call read
                         self.defer(f"ROLLBACK TO SAVEPOINT concordat_call_{self._steps[-1]}")
                     wrote = succeeded and (self._looked_like_write or self._call_has_written())
                     self._end_call(wrote)
@@ -281,7 +289,7 @@ class Branch(ABC):
         return any(later >= step for later in self._steps)
 
     def rewind(self, step: int) -> bool:
-        """Undo that step and all later ones. Return whether the branch is still open."""
+        """Undo the given step and all later ones. Return whether the branch is still open."""
         with self.lock:
             savepoint = f"SAVEPOINT concordat_call_{min(later for later in self._steps if later >= step)}"
             self._steps = [later for later in self._steps if later < step]
@@ -292,14 +300,14 @@ class Branch(ABC):
             return self._try("SELECT 1")
 
     def _try(self, *statements: str) -> bool:
-        """Send the deferred statements and these. Return whether the branch is still open."""
+        """Send any deferred statements, followed by ``statements``. Return whether the branch is still open."""
         if self.connected:
             with suppress(Exception):
                 self.defer(*statements)
                 self.flush()
         return self.connected and not self._broken
 
-    # For local transactions.
+    # Methods for local transactions, which must hold ``lock``.
 
     @property
     def running(self) -> bool:
@@ -312,13 +320,13 @@ class Branch(ABC):
             raise self._lost()
 
     def begin(self, isolation: Isolation | None, single_statement: bool = False, then: Sequence[str] = ()) -> None:
-        """Begin the transaction, or check that the one that has begun is strict enough.
+        """Begin the database transaction. If it is already open, check that its isolation level is strict enough.
 
-        The statements of ``then`` follow a begin, in its round trip if the driver can.
+        When a transaction is begun, the statements in ``then`` follow it, in the same round trip if the driver allows.
         """
         isolation = strictest(isolation, self.state.isolation)
         if self.is_open:
-            if isolation or not single_statement:  # a transaction that names no level expects the session's
+            if isolation or not single_statement:  # a transaction without an explicit level expects the default
                 self._require(isolation)
             return
 
@@ -345,7 +353,7 @@ class Branch(ABC):
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
-        """Surround a statement of the application."""
+        """Wrap the execution of an application statement, recording its effects and errors."""
         self._looked_like_write |= "write" in statement.traits
         self.state.write_statements += "write" in statement.traits
         self.is_writer |= self._looked_like_write
@@ -353,7 +361,7 @@ class Branch(ABC):
         self.changed_session |= "session" in statement.traits
         self.read_only_may_differ |= "session" in statement.traits and self.dialect.may_change_read_only(statement)
         if "session" in statement.traits and statement.mentions_isolation:
-            # The session's level may change now, but that of the branch cannot.
+            # The statement may change the session's default level, so remember the level that the branch began with.
             self._isolation = self.level()
 
         self.flush()
@@ -376,24 +384,23 @@ class Branch(ABC):
         self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
 
     def notice(self, error: Exception) -> None:
-        """Record what an error of the database means for the run, because the application may hide it."""
+        """Fail the run if a database error requires it. The application might otherwise catch and hide the error."""
         code = error_code(error)
         if code in CONFLICTS:
             self.fail(Failure(ConflictError, f"the transaction had a conflict: {error}", error, CONFLICTS[code]))
-        elif code == COMMITTED_BY_APPLICATION:  # the transaction is gone, so a further statement would commit by itself
+        elif code == COMMITTED_BY_APPLICATION:  # the transaction has ended, so further statements would autocommit
             self.state.forbid(str(error), error)
-        elif (
-            code == IMPLICIT_COMMIT
-        ):  # without a transaction it would have succeeded, so no application expects this error
+        elif code == IMPLICIT_COMMIT:
+            # The statement would have succeeded without Concordat, so the application cannot be expecting this error.
             advice = "run DDL, TRUNCATE or such a procedure before or after the transaction"
             self.state.forbid(f"a statement has tried to commit, as DDL does: {advice} ({error})", error)
 
     def defer(self, *statements: str) -> None:
-        """Send statements before the next one, and in one round trip if the driver can."""
+        """Queue statements to be sent before the next query, in a single round trip if the driver allows."""
         self._deferred += statements
 
     def release_savepoint(self, name: str) -> None:
-        """Give up a savepoint, and keep the work that was done since it was set."""
+        """Release a savepoint, keeping the work done since it was set."""
         self.defer(f"RELEASE SAVEPOINT {name}")
 
     def flush(self) -> None:
@@ -408,7 +415,7 @@ class Branch(ABC):
 
     @contextmanager
     def fragile(self) -> Iterator[None]:
-        """Surround steps after whose failure the connection is of no use."""
+        """Mark the connection as broken if the enclosed block raises."""
         try:
             yield
         except BaseException as error:
@@ -416,111 +423,115 @@ class Branch(ABC):
             raise
 
     def admit(self, changes_rows: bool) -> None:
-        """Precede a statement. ``changes_rows`` says that its transaction writes, and not only locks."""
+        """Raise if the next statement must not run.
+
+        ``changes_rows`` means that its local transaction modifies rows, rather than only locking them.
+        """
         return None
 
     def keep_locks(self, statement: Statement) -> None:
-        """Precede a statement, so that the application's session locks last until the global commit."""
+        """Make the application's session locks last until the global commit. Called before each statement."""
         return None
 
     def save_settings(self, statement: Statement) -> None:
-        """Precede a statement that changes settings, so that they can be restored."""
+        """Save the settings that a statement is about to change, so that they can be restored."""
         return None
 
     def keep_settings(self, statement: Statement) -> None:
-        """Follow a change of the session's settings. The comparison would otherwise take it for a function's.
+        """Tell the database that a statement changed session settings on purpose.
 
-        Every branch needs this, because even one that tracks no settings compares role and search_path at its prepare.
+        The change would otherwise be mistaken for a side effect of a stored function. This is needed even if the branch
+        does not track settings, because every prepare checks ``role`` and ``search_path``.
         """
         return None
 
     def restore_settings(self) -> None:
-        """Follow the release of a committed transaction's savepoint, which does not end its SET LOCAL."""
+        """Undo a committed local transaction's SET LOCAL, which survives the release of its savepoint."""
         return None
 
     def hide_settings(self) -> None:
-        """Keep the current transaction's tenant or role from the next statements, until a rollback brings it back."""
+        """Hide the current local transaction's settings, such as its tenant or role, until the next rollback."""
         return None
 
     def suspend_settings(self) -> str:
-        """Like ``hide_settings``, but return what ``resume_settings`` needs to bring them back."""
+        """Like ``hide_settings``, but return the saved state to pass to ``resume_settings``."""
         return ""
 
     def resume_settings(self, suspended: str) -> None:
         return None
 
     def end_shared_reads(self) -> None:
-        """Follow the release of a savepoint that reads have shared. The next flush fails if a setting has changed."""
+        """Make the next flush fail if a setting has changed. Called after releasing a savepoint shared by reads."""
         return None
 
     def has_ever_written(self) -> bool:
-        """Ask the database, which also counts the writes that were rolled back. It is needed for shared reads."""
+        """Ask the database whether the branch has written, including rolled-back writes. Used for shared reads."""
         return True
 
     def is_read_only_by_default(self) -> bool:
-        """Ask for the session's default, if the dialect cannot apply it to a savepoint."""
+        """Return whether the session defaults to read-only. Needed only if savepoints cannot be made read-only."""
         return False
 
     def level(self) -> Isolation | None:
-        """Return the isolation level of the branch, even if that is the session's."""
+        """Return the branch's effective isolation level, which may be the session's default."""
         return self._isolation or self._session_level()
 
     def prevents_lost_updates(self) -> bool:
-        """Return whether the isolation level of the branch promises that."""
+        """Return whether the branch's isolation level guarantees that no update is lost."""
         with self.fragile():
             return self.dialect.prevents_lost_updates(self.level(), self.query)
 
     def write_counters(self) -> object:
-        """Return what ``has_written`` needs to know about the start of a local transaction."""
+        """Return the baseline that ``has_written`` compares against. Called at the start of a local transaction."""
         return None
 
     @abstractmethod
     def has_written(self, counters: object) -> bool:
         """Ask the database whether the current local transaction has written."""
 
-    # What differs between the databases.
+    # Hooks for the database-specific subclasses.
 
     @abstractmethod
     def send_prepare(self) -> None: ...
 
     def send_one_phase_commit(self) -> None:
-        """Take the place of ``send_prepare`` in the only branch of a run. The commit must be in ``_committing``."""
+        """Commit a run's only branch instead of preparing it. The commit must be sent inside ``_committing``."""
         raise NotImplementedError  # test mode ignores the option
 
     def _take_connection(self) -> None:
         return None
 
     def _restore_connection(self) -> bool:
-        """Make the connection fit for its next user, and return whether that was possible."""
+        """Reset the connection for its next user, and return whether it is safe to reuse."""
         return True
 
     def _end_call(self, wrote: bool) -> None:
-        """Keep a call's settings from reaching the next call."""
+        """Prevent one call's settings from leaking into the next call."""
         return None
 
     def _call_has_written(self) -> bool:
         return False
 
     def _participant_name(self) -> str:
-        """It is called outside a transaction."""
+        """Return the database's participant name, or "" if it is unknown. Called with no transaction open."""
         return ""
 
     def _stop_statement(self) -> None:
-        """End a statement whose connection was closed."""
+        """Stop a statement that is still running on the server after its connection was closed."""
         return None
 
     @abstractmethod
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
-        """Begin the transaction, and send or defer the statements of ``then``."""
+        """Begin the transaction, and send or defer the statements in ``then``."""
 
     @abstractmethod
     def _roll_back(self) -> None: ...
 
     @abstractmethod
     def _end_prepared(self, verb: str) -> None:
-        """The verb is COMMIT or ROLLBACK."""
+        """Settle the prepared transaction. ``verb`` is COMMIT or ROLLBACK."""
 
-    # What they share.
+    # Helpers shared by all subclasses.
 
     def _send(self, sql: str) -> list[tuple[Any, ...]]:
         with self._sending():
@@ -540,7 +551,7 @@ class Branch(ABC):
             raise
 
     def _batch(self, *statements: str) -> list[tuple[Any, ...]]:
-        """Return the rows of the last statement, as far as Lease.send_batch does."""
+        """Send statements in order. Return the last statement's rows, with the limitation of ``Lease.send_batch``."""
         if len(statements) > 1 and self.lease.takes_batches:
             with self._sending():
                 return self.lease.send_batch("; ".join(statements))
@@ -556,7 +567,10 @@ class Branch(ABC):
             self._failure = failure
 
     def refuse_read_only(self) -> Error:
-        """Fail a serializable run. The database's error is left out, because PostgreSQL's hint names a weaker level."""
+        """Fail a serializable run because the connection is read-only.
+
+        The database's error is omitted, because PostgreSQL's hint recommends a weaker isolation level.
+        """
         return self.state.forbid(
             "a serializable transaction prepares every branch, even one that only reads, which a read replica or a "
             "read-only session cannot do: use a connection to the primary that may write"
@@ -569,7 +583,10 @@ class Branch(ABC):
         return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
 
     def note_protected_reads(self) -> None:
-        """Ask whether the isolation level promised to protect the reads of this branch, which has just ended (L3)."""
+        """Record whether the branch that just ended read at a level that prevents lost updates.
+
+        That protection ends with the branch, so a write to the same database elsewhere in the run must fail (L3).
+        """
         state = self.state
         is_exempt = not state.reports_reads or state.failure or self._independent or self.receipt
         level = self._isolation or parse_level(self.lease.setting("isolation_level"))
@@ -603,7 +620,7 @@ class Branch(ABC):
             raise self._second_call(named[1], error) from error
 
     def _second_call(self, participant: str, cause: Exception) -> Error:
-        if self.twin and not self.state.independent:  # no other call is involved, so no advice for those would help
+        if self.twin and not self.state.independent:  # the cause is a second pool, not a second call
             return self.state.forbid(self.database.explain_twin(self.twin))
 
         advice = SAME_DATABASE if self.state.in_caller else self.state.second_call_advice
@@ -634,12 +651,13 @@ class Branch(ABC):
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
-        """Surround a one-phase commit, and find its outcome as docs/design/libraries/branch.md says."""
-        self.one_phase = OnePhaseOutcome.UNKNOWN  # it stays so after a cancellation or a KeyboardInterrupt
+        """Wrap a one-phase commit and determine its outcome, as specified in docs/design/libraries/branch.md."""
+        self.one_phase = OnePhaseOutcome.UNKNOWN  # remains UNKNOWN after a cancellation or a KeyboardInterrupt
         try:
             yield
         except Exception as error:
-            self.commit_error = (error.__cause__ or error) if isinstance(error, Error) else error  # the driver's
+            # Unwrap the driver's original error.
+            self.commit_error = (error.__cause__ or error) if isinstance(error, Error) else error
             if self._confirm_rollback(self.commit_error):
                 self.one_phase = OnePhaseOutcome.ROLLED_BACK
             else:
@@ -648,9 +666,10 @@ class Branch(ABC):
         self.one_phase, self.is_open = OnePhaseOutcome.COMMITTED, False
 
     def _confirm_rollback(self, commit_error: BaseException) -> bool:
-        """Roll back after a failed commit, and return whether the branch has certainly not committed.
+        """Roll back after a failed commit. Return True only if the branch definitely did not commit.
 
-        An error alone proves no rollback: a server that is crashing can send any, and a driver has errors of its own.
+        The error alone does not prove a rollback: a crashing server can send any error code, and drivers raise errors
+        of their own.
         """
         try:
             self._abort()
@@ -659,11 +678,16 @@ class Branch(ABC):
         return not can_follow_commit(commit_error)
 
     def _abort_and_note_reads(self) -> None:
-        """If the connection is lost, the question fails too, so that the run cannot go on with unknown reads."""
+        """Roll back and record protected reads.
+
+        If the connection is lost, the query for those reads fails the run, which must not continue without knowing
+        them.
+        """
         try:
             self._abort()
         finally:
-            if self._made_query:  # a 404 is the result of a read too, but a failed write may be repeated
+            # The caller may act on a failed request's reads, such as a 404. A failed write, however, is safe to repeat.
+            if self._made_query:
                 self.note_protected_reads()
 
     def _settle(self, commit: bool) -> bool:

@@ -1,4 +1,4 @@
-"""Runs a step in several branches at once, so that a request waits only for its slowest database."""
+"""Runs an operation on several branches concurrently, so that a request waits only for its slowest database."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ BranchStep = Callable[[Branch], None]
 
 
 async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: BranchStep) -> None:
-    """Wait for the step in every branch, and then raise the first error.
+    """Run ``step`` on every branch, wait for all of them, and then raise the first error, if any.
 
-    The step must take the branch's lock, because a cancellation or a repeated signal can end the wait early.
+    ``step`` must acquire the branch's lock, because a cancellation or a repeated signal can end the wait early.
     """
     if len(branches) < 2 or any(branch.is_bound_to_thread for branch in branches):
         for branch in branches:
@@ -35,13 +35,13 @@ async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: B
 
 
 def _share_with_workers(jobs: list[_Job]) -> None:
-    """This thread starts with the first job, and the free workers with the last."""
+    """Run all jobs. This thread works from the front of the list, and any free workers from the back."""
     try:
         for job in reversed(jobs[1:]):
             workers.offer(job.run_unless_busy)
         for job in jobs:
             job.run()
-    except BaseException:  # from a signal handler, or a timeout of gevent
+    except BaseException:  # raised by a signal handler or a gevent timeout
         for job in jobs:
             job.run()
         raise
@@ -56,7 +56,7 @@ def _raise_first(errors: Iterable[BaseException | None]) -> None:
 
 
 class _Job:
-    """A step in a branch with a blocking driver. The first thread to reach it runs it, and any other waits."""
+    """An operation on a branch with a blocking driver. The first thread to arrive runs it, and later threads wait."""
 
     def __init__(self, branch: Branch, step: BranchStep) -> None:
         self._branch = branch
@@ -77,7 +77,11 @@ class _Job:
                 self.error = error
 
     def run_unless_busy(self) -> None:
-        """Leave a locked branch to the request's thread, which may hold the lock itself, as in an unfinished COPY."""
+        """Run the job unless the branch is locked.
+
+        The request's own thread may be holding the lock, for example during an unfinished COPY, so that thread must run
+        the job.
+        """
         lock = cast("threading.RLock", self._branch.lock)
         if lock.acquire(blocking=False):
             lock.release()

@@ -1,6 +1,6 @@
-"""How the kinds of databases differ. Other code asks a dialect what its database does, and never which one it is.
+"""Describes how the supported databases differ, so that other code can test for a behavior instead of a product.
 
-The SQL that begins and prepares a branch is in the subclasses of Branch, because test mode replaces it.
+The SQL that begins and prepares a branch lives in the subclasses of Branch instead, because test mode replaces it.
 """
 
 from __future__ import annotations
@@ -16,34 +16,37 @@ Query = Callable[[str], list[tuple[Any, ...]]]
 
 
 class Dialect:
-    """These defaults describe SQLite, which works only in test mode."""
+    """The behavior of one kind of database. The defaults describe SQLite, which is supported only in test mode."""
 
     has_postgres_syntax = True
-    """Which of its two grammars the scanner uses."""
+    """Whether the SQL scanner uses PostgreSQL's grammar rather than MySQL's."""
 
     error_aborts_transaction = False
-    """After a failed statement, the database refuses all others until a rollback."""
+    """Whether a failed statement makes the database reject all further statements until a rollback."""
 
     read_only = ""
-    """The statement that makes a savepoint read-only. Without it, the library can only check afterwards."""
+    """The statement that makes a savepoint read-only. If empty, the library can only detect writes afterwards."""
 
     read_only_by_default = ""
-    """The same, if the session's default is read-only. That applies when a transaction begins, not to a savepoint."""
+    """Like ``read_only``, but effective only if the session defaults to read-only.
+
+    The database applies that default when a transaction begins, but not when a savepoint is set.
+    """
 
     set_may_read = True
-    """A SET statement may have a subquery."""
+    """Whether a SET statement can contain a subquery."""
 
     set_transaction_applies_to_next = False
-    """Outside a transaction, SET TRANSACTION applies to the next one. Otherwise the database ignores it."""
+    """Whether SET TRANSACTION outside a transaction applies to the next transaction, instead of being ignored."""
 
     has_late_results = False
-    """A write may have further results, which the driver reads when its cursor is closed."""
+    """Whether a write can return additional results, which the driver reads only when the cursor is closed."""
 
     destination = ""
-    """The query for the server, database and user that a connection has reached."""
+    """A query that identifies a connection's server, database and user."""
 
     def session_level(self, lease: Lease, query: Query) -> Isolation | None:
-        """Return the isolation level of a transaction that names none."""
+        """Return the session's default isolation level."""
         return "SERIALIZABLE"
 
     def prevents_lost_updates(self, level: Isolation | None, query: Query) -> bool:
@@ -54,15 +57,16 @@ class Dialect:
         return not {"default_transaction_read_only", UNKNOWN}.isdisjoint([*statement.session, *statement.local])
 
     def setting_values(self, names: list[str], query: Query) -> object:
-        """Return something that is equal as long as these settings are, or None if that cannot be asked."""
+        """Return a comparable snapshot of the named settings, or None if the database cannot provide one."""
         return None
 
     def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
         """Return the statements that begin a transaction in test mode."""
-        return [] if lease.setting("in_transaction") else ["BEGIN"]  # sqlite3 with autocommit=False always has one
+        # With autocommit=False, sqlite3 always has an open transaction.
+        return [] if lease.setting("in_transaction") else ["BEGIN"]
 
     def interrupter(self, connection: Any) -> Callable[[], object] | None:
-        """Return what lets another thread end a statement of a blocking driver, if the driver can."""
+        """Return a function that cancels the running statement from another thread, or None if unsupported."""
         return None
 
     def is_in_transaction(self, connection: Any) -> bool:

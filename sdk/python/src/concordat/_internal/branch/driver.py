@@ -1,6 +1,6 @@
-"""A connection of a DB-API driver, as the library uses it for its own statements.
+"""Sends the library's own statements on a DB-API connection.
 
-Everything that uses one blocks. SQLAlchemy's asyncio drivers offer the same interface inside a greenlet.
+All operations here block. SQLAlchemy's asyncio drivers provide the same blocking interface inside a greenlet.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 
 class PoolTimeoutError(Exception):
-    """No connection became free. The cause is the pool's own error."""
+    """No pooled connection became available in time. ``__cause__`` is the pool's original error."""
 
 
 def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
@@ -29,35 +29,38 @@ def _read_rows(cursor: Any) -> list[tuple[Any, ...]]:
 
 @dataclass
 class Lease:
-    """A connection that a branch has for itself. Any thread may use and return it."""
+    """A connection reserved for one branch. Any thread may use it and return it."""
 
     connection: Any
     release: Callable[[], object]
     discard: Callable[[], object]
-    pooled: Any = None  # what the adapter has got from the pool
-    borrowed: bool = False  # the caller had it before the run, and may hold session locks around the transaction
-    in_transaction: bool = False  # that of a test
-    after_return: Callable[[], object] | None = None  # follows release or discard
+    pooled: Any = None  # the pool's own wrapper for the connection, for use by the adapter
+    # True if the caller was already using the connection before the run. It may hold session locks, which must be kept.
+    borrowed: bool = False
+    # True if the test framework has already opened a transaction on this connection.
+    in_transaction: bool = False
+    # Called after ``release`` or ``discard``.
+    after_return: Callable[[], object] | None = None
 
     def setting(self, name: str) -> object:
-        """Return a setting of the connection, or of the asyncio driver behind it."""
+        """Return an attribute of the connection, or of the underlying asyncio driver."""
         return getattr(self.connection, name, None) or getattr(self.driver, name, None)
 
     @property
     def takes_batches(self) -> bool:
-        """Whether ``send_batch`` works. It does not if psycopg prepares every text."""
+        """Whether the driver supports ``send_batch``. psycopg does not if it is set to prepare every statement."""
         is_psycopg = "psycopg" in type(self.driver).__module__
         return self._is_asyncpg or (is_psycopg and getattr(self.driver, "prepare_threshold", None) != 0)
 
     def send_batch(self, sql: str) -> list[tuple[Any, ...]]:
-        """Send a text with several statements in one round trip. A blocking driver returns the rows of the last."""
-        if self._is_asyncpg:  # SQLAlchemy's cursor would prepare it
+        """Send several statements in one round trip. Only blocking drivers return the last statement's rows."""
+        if self._is_asyncpg:  # bypass SQLAlchemy's cursor, which would use a prepared statement
             self.connection.run_async(lambda driver: driver.execute(sql))
             return []
 
         cursor = self.connection.cursor()
         cursor.execute(sql)
-        starts_at_first_result = hasattr(cursor, "pgresult")  # psycopg 3; psycopg2 keeps only the last
+        starts_at_first_result = hasattr(cursor, "pgresult")  # psycopg 3; psycopg2 keeps only the last result
         while starts_at_first_result and cursor.nextset():
             pass
         return _read_rows(cursor)
@@ -68,5 +71,5 @@ class Lease:
 
     @functools.cached_property
     def driver(self) -> Any:
-        """The driver's own connection, without SQLAlchemy's adapter for asyncio."""
+        """The underlying driver connection, without SQLAlchemy's asyncio adapter."""
         return getattr(self.connection, "driver_connection", self.connection)

@@ -1,4 +1,4 @@
-"""Chooses the kind of a new branch."""
+"""Selects the Branch subclass for a database."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _BRANCHES: dict[Dialect, type[Branch]] = {POSTGRES: PostgresBranch, MYSQL: MySQL
 
 
 def new_branch(state: RunState, database: Database, step: int | None, in_test_mode: bool) -> Branch:
-    """Return a branch without a connection, or fail the run if the database cannot take part."""
+    """Return a new, unconnected branch, or fail the run if the database is not supported."""
     kind = OrdinaryBranch if in_test_mode else _BRANCHES.get(database.dialect)
     if not kind:
         raise state.forbid(database.refusal)

@@ -6,7 +6,7 @@ import re
 from typing import Literal, get_args
 
 Isolation = Literal["READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
-LEVELS: tuple[Isolation, ...] = get_args(Isolation)  # the strictest is last
+LEVELS: tuple[Isolation, ...] = get_args(Isolation)  # from weakest to strictest
 
 
 def check_level(option: object) -> None:
@@ -15,7 +15,7 @@ def check_level(option: object) -> None:
 
 
 def parse_level(value: object) -> Isolation | None:
-    """Return a level of a driver or a database as SQL spells it."""
+    """Convert a driver's or database's representation of an isolation level to its standard SQL name."""
     if value is None:
         return None
     if type(value) is int:  # psycopg2

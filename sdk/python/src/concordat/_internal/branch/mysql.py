@@ -1,4 +1,7 @@
-"""The dialect of MariaDB and MySQL, and a branch there. Its queries override the session's sql_select_limit."""
+"""The dialect and the XA-based branch for MariaDB and MySQL.
+
+Every query here sets its own row limit, which overrides the session's sql_select_limit.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from .sqlerror import NEEDS_AUTOCOMMIT, error_code
 from .state import RunState
 from .statement import Statement
 
-# The sum of the session's write counters, or no row if one is missing.
+# Returns the sum of the session's write counters, or no row if any counter is missing.
 _COUNTERS = (
     "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
     " /*!80000 performance_schema.session_status */"
@@ -45,7 +48,7 @@ class _MySQL(Dialect):
         return super().prevents_lost_updates(level, query)
 
     def may_change_read_only(self, statement: Statement) -> bool:
-        return True  # the scanner does not tell which variables it sets
+        return True  # the scanner does not report which variables a statement sets
 
     def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
         return [f"SET TRANSACTION ISOLATION LEVEL {isolation}", "BEGIN"] if isolation else ["BEGIN"]
@@ -59,8 +62,8 @@ class MySQLBranch(Branch):
 
     _participant = ""
     _earlier_call_wrote = False
-    _first_counters: object = None  # before the request's first statement
-    _counters: object = None  # the latest, until the application's next statement
+    _first_counters: object = None  # the write counters before the request's first statement
+    _counters: object = None  # the latest write counters, cached until the application's next statement
     _succeeded = False
 
     @contextmanager
@@ -80,7 +83,7 @@ class MySQLBranch(Branch):
             yield
 
     def release_savepoint(self, name: str) -> None:
-        """Send nothing: a savepoint costs less than a round trip, and the next one of that name replaces it."""
+        """Do nothing. Keeping the savepoint is cheaper than a round trip, and reusing its name replaces it."""
 
     def is_read_only_by_default(self) -> bool:
         with self.fragile():
@@ -91,7 +94,7 @@ class MySQLBranch(Branch):
         return self._counters
 
     def has_written(self, counters: object) -> bool:
-        return not counters or counters != self.write_counters()  # one that cannot be read counts as a write
+        return not counters or counters != self.write_counters()  # assume a write if the counters are unreadable
 
     @property
     def _xid(self) -> str:
@@ -99,12 +102,12 @@ class MySQLBranch(Branch):
         return f"'{id}:{run}','{qualifier}'"
 
     def _call(self, procedure: str) -> str:
-        """The procedures of the database bank are in concordat_bank."""
+        """Return a CALL statement. The procedures for a database such as ``bank`` live in ``concordat_bank``."""
         return f"CALL `concordat_{self.database.name.replace('`', '``')}`.concordat_{procedure}"
 
     @property
     def _end_branch(self) -> str:
-        """The statement that restores the session. It refuses session locks, unless the connection is borrowed."""
+        """The statement that resets the session. It fails on a session lock, unless the connection is borrowed."""
         return self._call(f"end_branch({str(self.lease.borrowed).lower()})")
 
     def _question(self, routine: str, argument: str) -> str:
@@ -137,7 +140,7 @@ class MySQLBranch(Branch):
         return super().hand_over(state, step)
 
     def _participant_name(self) -> str:
-        return self._participant or self.database.reported_participant  # a refused begin returns no name
+        return self._participant or self.database.reported_participant  # a failed begin does not return the name
 
     def _start(self, isolation: Isolation | None) -> None:
         with self.fragile():
@@ -147,12 +150,12 @@ class MySQLBranch(Branch):
         self.is_open = True
 
         if self.step is not None or self.state.header.serializable:
-            # Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+            # Without this call, rolling back the first local transaction would release the read locks and the snapshot.
             with self.fragile():
                 self.query(self._call("hold_branch()"))
 
     def send_prepare(self) -> None:
-        self._deferred.clear()  # they only set savepoints
+        self._deferred.clear()  # the deferred statements only set savepoints
         if self.is_prepared_even_if_only_read or not self._only_read():
             self._prepare()
         else:
@@ -161,7 +164,7 @@ class MySQLBranch(Branch):
         self._succeeded = True
 
     def _prepare(self) -> None:
-        """Prepare and restore the session, stopping at the first error. MariaDB needs one round trip."""
+        """Prepare the branch and reset the session, stopping at the first error. On MariaDB this is one round trip."""
         statements = [
             self._call(f"mark_branch({self.watched_until})"),
             f"XA END {self._xid}",
@@ -180,9 +183,9 @@ class MySQLBranch(Branch):
         self.is_open = False
 
     def send_one_phase_commit(self) -> None:
-        self._deferred.clear()  # they only set savepoints
+        self._deferred.clear()  # the deferred statements only set savepoints
         if self._only_read():
-            self.send_prepare()  # which ends it without a prepare
+            self.send_prepare()  # ends a read-only branch without preparing it
             return
 
         with self._committing():
@@ -199,7 +202,7 @@ class MySQLBranch(Branch):
         self._succeeded = True
 
     def _refuse_session_locks(self) -> None:
-        """Fail if a trigger or a stored function has left one."""
+        """Fail if a trigger or a stored function has left a session lock behind."""
         if not self.lease.borrowed:
             self.query(self._end_branch)
 
@@ -208,26 +211,27 @@ class MySQLBranch(Branch):
             return True
         self._refuse_session_locks()
 
-        # No rollback restores the session's variables, and a failed run has refused the application's own reset.
+        # A rollback does not restore session variables, and the failed run rejected any reset by the application.
         return not self.changed_session
 
     def _stop_statement(self) -> None:
-        # The server would go on with it, and keep the branch's locks.
+        # The server would otherwise keep running the statement, and keep holding the branch's locks.
         self.database.query(f"KILL IS_USED_LOCK('{self.name.split(':', 2)[2]}')")
 
     def _roll_back(self) -> None:
-        with suppress(Exception):  # after a deadlock
+        with suppress(Exception):  # XA END fails after a deadlock
             self.query(f"XA END {self._xid}")
         try:
             self.query(f"XA ROLLBACK {self._xid}")
         except Exception as error:
             if not self.receipt or error_code(error) != NEEDS_AUTOCOMMIT:
                 raise
-            self._end_prepared("ROLLBACK")  # end_branch has refused the branch after its prepare
-        self.query(self._call("end_branch(true)"))  # a refused session lock must not pass for a failed rollback
+            self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then rejected the branch
+        # Skip the check for session locks, whose error would be mistaken for a failed rollback.
+        self.query(self._call("end_branch(true)"))
 
     def _end_prepared(self, verb: str) -> None:
-        # Python's drivers turn autocommit off by default, and MariaDB then refuses with error 1400.
+        # Python drivers disable autocommit by default, in which case MariaDB rejects the statement with error 1400.
         had_autocommit = self._has_autocommit()
         if not had_autocommit:
             self.query("SET autocommit = 1")
@@ -238,7 +242,7 @@ class MySQLBranch(Branch):
                 self.query("SET autocommit = 0")
 
     def _has_autocommit(self) -> bool:
-        """Return the session's mode. Most drivers know it from the server's last response."""
+        """Return whether the session is in autocommit mode. Most drivers know this without a round trip."""
         if get_autocommit := getattr(self.lease.driver, "get_autocommit", None):
             return bool(get_autocommit())
         return bool(self.query("SELECT @@autocommit LIMIT 1")[0][0])

@@ -1,4 +1,4 @@
-"""The interface of a wrapped pool, which the adapters of the ORMs implement."""
+"""The interface to a wrapped connection pool, implemented by each ORM adapter."""
 
 from __future__ import annotations
 
@@ -21,61 +21,63 @@ T = TypeVar("T")
 
 
 class Database:
-    """An adapter says how to take a connection, and how to wait if its driver does not block the thread."""
+    """A connection pool. Adapters implement ``lease``, and override the waiting methods for asyncio drivers."""
 
     blocks = True
 
     def __init__(self, dialect: Dialect, participant: str | None, refusal: str) -> None:
-        """The refusal is the error at the first use in a transaction, if the dialect is UNSUPPORTED."""
+        """``refusal`` is the error message for using the pool in a transaction if the dialect is UNSUPPORTED."""
         if participant is not None and not re.fullmatch(PARTICIPANT, participant):
             raise ValueError(f"participant must be 1 to 64 of [a-z0-9-], not {participant!r}")
         self.dialect = dialect
         self.participant = participant
         self.refusal = refusal
         self.held_branches = WaitQueue()
-        self.address: tuple[object, ...] | None = None  # the server and the database, if the configuration names them
+        self.address: tuple[object, ...] | None = None  # the server and database, if known from the configuration
 
-        # What its branches remember for each other.
-        self.name = ""  # of the database, if the routines are named after it
-        self.is_mariadb = False  # known once the name is
-        # A restart or failover makes a receipt outdated, but also ends the driver's connection, which is its key.
+        # Information cached for all branches of this pool.
+        self.name = ""  # the database's name, if it is needed to locate the routines
+        self.is_mariadb = False  # set together with ``name``
+        # The last receipt issued on each driver connection. A restart or failover invalidates a receipt, but it also
+        # closes the connection, so the stale entry is not used.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self.reported_participant = participant or ""
-        # Set for good once begin_branch has said that the table concordat.setting has a row. A copy shares it.
+        # Set permanently once begin_branch reports that the table concordat.setting is not empty. This is an Event so
+        # that copies of this object share it.
         self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:
-        """Take a connection within that many seconds, or raise PoolTimeoutError."""
+        """Acquire a connection within ``wait`` seconds, or raise PoolTimeoutError."""
         raise NotImplementedError
 
     def pool_size(self) -> int | None:
-        """Return the most connections that the pool opens, or None if it has no limit."""
+        """Return the pool's maximum number of connections, or None if it is unlimited."""
         return None
 
     def is_twin_of(self, other: Database) -> bool:
-        """Return whether the configuration shows that both are pools for one participant."""
+        """Return whether ``other`` is a different pool that is configured for the same participant."""
         is_same = self.address and (self.address, self.participant) == (other.address, other.participant)
         return bool(is_same) and other is not self
 
     def explain_twin(self, other: Database) -> str:
-        """Return the error for a request that uses both twins, in the framework's terms."""
+        """Return the error message, in the framework's terms, for a request that uses both of these pools."""
         raise NotImplementedError
 
     def new_lock(self, state: RunState) -> AbstractContextManager[object]:
         return threading.RLock()
 
     def worker(self) -> object:
-        """Return what stands still while a statement waits: this thread or task."""
+        """Return the current thread or task, which is blocked whenever one of its statements waits."""
         return threading.current_thread()
 
     def wait(self, future: futures.Future[None], seconds: float) -> None:
         futures.wait([future], seconds)
 
     def note_unsent_statement(self) -> None:
-        """Called for a statement that the library has carried out itself, so the driver does not see it."""
+        """Called when the library emulates a statement instead of passing it to the driver."""
 
     def interrupter(self, connection: Any) -> Callable[[], object] | None:
-        """Return what ends the statement that is about to run, if the driver can."""
+        """Return a function that cancels the statement about to run, or None if the driver cannot cancel."""
         return self.dialect.interrupter(connection)
 
     async def run(self, runtime: Runtime, function: Callable[[], T]) -> T:

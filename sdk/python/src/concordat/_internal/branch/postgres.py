@@ -1,4 +1,4 @@
-"""The dialect of PostgreSQL, and a branch there."""
+"""The dialect and the branch for PostgreSQL, based on PREPARE TRANSACTION."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ POSTGRES: Final[Dialect] = _Postgres()
 
 
 def _names(settings: list[str]) -> str:
-    """Return the argument of a routine for settings."""
+    """Format setting names as the space-separated SQL literal that the stored routines expect."""
     return "'" + " ".join(name for name in settings if name != UNKNOWN) + "'"
 
 
 def _has_left_transaction(driver: Any) -> bool:
     """Return whether the server has told the driver that no transaction is open. This needs no round trip."""
-    # Only psycopg has the methods commit and rollback, with which an application may do that by accident.
+    # Only psycopg has commit and rollback methods, with which an application could end the transaction by accident.
     return "psycopg" in type(driver).__module__ and driver.info.transaction_status == 0
 
 
@@ -79,16 +79,16 @@ class PostgresBranch(Branch):
     _had_autocommit = True
 
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
-    _lost_locks = False  # an earlier call has returned rows that the caller believes to be locked
+    _lost_locks = False  # an earlier call released row locks that the caller believes are still held
 
-    _uses_session_locks = False  # the text of a statement has taken or released one
-    _transferred_locks = False  # the prepare has tried that, and may have ended the transaction
+    _uses_session_locks = False  # a statement's text acquires or releases a session lock
+    _transferred_locks = False  # the prepare attempted transfer_locks, and the transaction may have ended
     _kept_locks = ""  # the last result of the routine keep_locks
-    _locks_changed = False  # a statement may have taken or released one since then
-    _exempt_locks: str | None = None  # those that a borrowed connection had before, once they are known
+    _locks_changed = False  # a session lock may have been acquired or released since that result
+    _exempt_locks: str | None = None  # the locks that a borrowed connection already held; None until queried
 
     def admit(self, changes_rows: bool) -> None:
-        # The statement would commit by itself.
+        # With no transaction open, the statement would autocommit.
         if _has_left_transaction(self.lease.driver):
             raise self.state.forbid(
                 "the application has ended the transaction on the driver's own connection, as with "
@@ -106,9 +106,9 @@ class PostgresBranch(Branch):
         self._changed_rows |= statement.is_dml
 
     def keep_locks(self, statement: Statement) -> None:
-        """Ask the database before and after each statement that takes or releases a session lock."""
+        """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""
         try:
-            if statement.names_transaction_lock:  # pg_locks would not tell this lock from an older one
+            if statement.names_transaction_lock:  # afterwards, pg_locks could not tell this lock from older ones
                 self._find_exempt_locks()
             if statement.names_session_lock or self._locks_changed:
                 self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
@@ -117,7 +117,10 @@ class PostgresBranch(Branch):
         self._locks_changed = statement.names_session_lock
 
     def _find_exempt_locks(self) -> str:
-        """Reading pg_locks is slow, so this waits until a statement names an advisory lock."""
+        """Return the locks that a borrowed connection held before the run.
+
+        Reading pg_locks is slow, so the query is postponed until a statement mentions an advisory lock.
+        """
         if self._exempt_locks is None and self.lease.borrowed:
             self._exempt_locks = self.query("SELECT concordat.exempt_locks()")[0][0]
         return self._exempt_locks or ""
@@ -154,7 +157,7 @@ class PostgresBranch(Branch):
         self._defer_if_tracking("CALL concordat.end_shared_reads()")
 
     def _defer_if_tracking(self, sql: str) -> None:
-        """Most branches have no setting to restore or to compare, and should not pay for these routines."""
+        """Queue a statement only if the branch tracks settings. Most branches do not, and avoid the cost."""
         if self.tracks_settings:
             self.defer(sql)
 
@@ -171,10 +174,12 @@ class PostgresBranch(Branch):
         return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
 
     def _end_call(self, wrote: bool) -> None:
-        if wrote and self._lost_locks and self._call_has_written():  # the text does not show a function's writes
+        # Ask the database, because a stored function's writes are not visible in the SQL text.
+        if wrote and self._lost_locks and self._call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-        # A locking read counts as a write, unless its call has failed. The caller relies on no lock of a failed call.
+        # ``wrote`` is also true after a locking read, unless the call failed. The caller cannot rely on the locks of a
+        # failed call.
         if wrote and self.rolled_back_locking_read:
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
@@ -189,15 +194,15 @@ class PostgresBranch(Branch):
         return database.reported_participant
 
     def _take_connection(self) -> None:
-        # The driver must not begin a transaction by itself: it would not notice PREPARE TRANSACTION.
+        # Stop the driver from managing transactions, because it would not notice that PREPARE TRANSACTION ends one.
         connection = self.lease.connection
         self._had_autocommit = connection.autocommit
         if not self._had_autocommit:
-            connection.commit()  # what the pool's listeners have done
+            connection.commit()  # commit any work done by the pool's listeners
             connection.autocommit = True
 
     def _restore_connection(self) -> bool:
-        # Settings need nothing: every statement was in the branch, so a rollback has restored them.
+        # Settings need no reset: every statement ran inside the branch, so a rollback has already restored them.
         if not self._had_autocommit:
             self.lease.connection.autocommit = False
         return True
@@ -206,18 +211,18 @@ class PostgresBranch(Branch):
         try:
             self._send_begin(isolation, then)
         except Exception as error:
-            if self.state.header.serializable and error_code(error) == NOT_SUPPORTED:  # a standby
+            if self.state.header.serializable and error_code(error) == NOT_SUPPORTED:  # the server is a standby
                 raise self.refuse_read_only() from None
             if error_code(error) != LISTS_SETTINGS or self.tracks_settings:
                 raise
 
-            # Nothing has run yet, so the application need not see this error.
+            # Begin again, this time tracking settings. No application statement has run, so the error can stay hidden.
             self.database.lists_settings.set()
             self._abort()
             self._send_begin(isolation, then)
 
     def _lock_key(self) -> int:
-        """Return the key of the run's advisory lock, as the routine lock_key would."""
+        """Return the key of the run's advisory lock. This must match the stored routine lock_key."""
         digest = hashlib.sha256(f"{self.state.id}:{self.state.run}".encode()).digest()
         return int.from_bytes(digest[:8], "big", signed=True)
 
@@ -244,12 +249,15 @@ class PostgresBranch(Branch):
             else:
                 self._end_read()
         except Exception as error:
-            self.database.last_receipts.clear()  # of all connections, because a retry may get another one
+            self.database.last_receipts.clear()  # for the whole pool, because a retry may get another connection
             self._explain(error)
             raise
 
     def _validation(self) -> list[str]:
-        """Return what follows the prepare in a serializable run (L17). It leaves the connection idle."""
+        """Return the statements that validate a serializable branch after its prepare (L17).
+
+        They leave no transaction open on the connection.
+        """
         header = self.state.header
         if not header.serializable:
             return []
@@ -260,21 +268,22 @@ class PostgresBranch(Branch):
 
     def send_one_phase_commit(self) -> None:
         try:
-            if self._changed_rows or self._receipt():  # name_branch only tells whether the branch has written
+            if self._changed_rows or self._receipt():  # the receipt is used only to learn whether the branch wrote
                 with self._committing():
                     self._send_ending("CALL concordat.allow_one_phase_commit()", "COMMIT")
             else:
                 self._end_read()
         except Exception:
-            self.database.last_receipts.clear()  # a new epoch may be the cause, and would fail the next prepare too
+            # If a restart or failover caused the error, the cached receipts would make the next prepare fail too.
+            self.database.last_receipts.clear()
             raise
 
     def _end_read(self) -> None:
-        """ROLLBACK would undo the application's changes to the session's settings."""
+        """End a read-only branch with COMMIT, because ROLLBACK would undo the application's session settings."""
         self._send_ending("CALL concordat.end_read_only_branch()", "COMMIT")
 
     def _send_ending(self, *ending: str) -> None:
-        if self._uses_session_locks:  # even if none is kept yet: the last statement may have taken one
+        if self._uses_session_locks:  # even if _kept_locks is empty, the last statement may have acquired a lock
             self.defer(f"CALL concordat.transfer_locks({self._lock_arguments()})")
             self._transferred_locks = True
 
@@ -301,10 +310,11 @@ class PostgresBranch(Branch):
             )
 
     def _receipt(self) -> str | None:
-        """Return None if the branch only read."""
+        """Return a receipt for the branch, or None if the branch only read and need not be prepared."""
         state, last = self.state, self.database.last_receipts.get(self.lease.driver)
         is_sure_to_prepare = self._changed_rows or state.header.serializable
-        if last and is_sure_to_prepare:  # this saves a round trip, and mark_branch checks the result
+        # Save a round trip by deriving the receipt from the connection's previous one. mark_branch verifies it.
+        if last and is_sure_to_prepare:
             participant, owner = last.partition("=")[0], last.split(":")[2]
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
@@ -319,15 +329,16 @@ class PostgresBranch(Branch):
     def _roll_back(self) -> None:
         self._end_transaction()
 
-        # A branch whose validation has failed is prepared, and other serializable ones wait for it. Its run has failed,
-        # so it need not wait for the agent. An error means that the prepare itself had failed.
+        # A branch that failed validation is already prepared, and blocks other serializable branches. Its run has
+        # failed, so it is safe to roll it back without waiting for the agent. An error here means that the prepare
+        # itself failed.
         if self.receipt and self.state.header.serializable:
             with suppress(Exception):
                 self._end_prepared("ROLLBACK")
 
     def _end_transaction(self) -> None:
-        """Also release the session locks of the request, while a pooler cannot yet switch to another session."""
-        # A lock may be older than the request, as from a connect hook, and must stay.
+        """Roll back, and release the request's session locks before a pooler can switch to another session."""
+        # Locks that predate the request, such as those from a connect hook, must be kept.
         has_taken_none = not self._uses_session_locks or (self.lease.borrowed and self._exempt_locks is None)
         if has_taken_none:
             self._batch("ROLLBACK")

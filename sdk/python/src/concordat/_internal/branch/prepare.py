@@ -1,4 +1,7 @@
-"""Prepares a branch or commits it in one phase, or ends it if it only read. The SQL is in each dialect's branch."""
+"""Finishes a branch's work by preparing it, committing it in one phase, or simply ending it if it only read.
+
+The database-specific SQL is in the subclasses of Branch.
+"""
 
 import time
 from collections.abc import Callable, Iterator
@@ -11,7 +14,10 @@ from .sqlerror import NOT_READY, READ_ONLY_SESSION, error_code, is_disconnection
 
 
 def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
-    """Prepare, or record a failure. ``last_turn`` ends the local transactions, and takes the lock."""
+    """Prepare the branch, or record a failure of the run.
+
+    Entering ``last_turn`` ends the local transactions and acquires the branch's lock.
+    """
     with _recording_failure(branch, "prepared"), last_turn:
         if branch.connected and branch.watched and not branch.is_open:
             branch.begin(None)
@@ -23,9 +29,10 @@ def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
 
 
 def commit_in_one_phase(branch: Branch, last_turn: AbstractContextManager[None], check: Callable[[], None]) -> None:
-    """Take the place of ``prepare`` in the only branch of a run. ``Branch.one_phase`` overrules a recorded failure.
+    """Commit a run's only branch directly, instead of preparing it.
 
-    ``check`` is the last chance to fail the run, by raising an error. It follows the end of the local transactions.
+    ``check`` is called after the local transactions have ended, and can still prevent the commit by raising.
+    Afterwards, the outcome in ``Branch.one_phase`` takes precedence over any recorded failure.
     """
     with _recording_failure(branch, "committed"), last_turn:
         check()

@@ -1,4 +1,4 @@
-"""What the errors of the databases mean. A string is a SQLSTATE of PostgreSQL, and a number is of MariaDB and MySQL."""
+"""Classifies database errors. Strings are PostgreSQL SQLSTATEs, and integers are MariaDB and MySQL error numbers."""
 
 from __future__ import annotations
 
@@ -10,29 +10,32 @@ CONFLICTS: dict[object, str] = {
     **dict.fromkeys(["40001", 1020], "serialization"),
     1613: "",
 }
-NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
+NOT_READY = ("YC002", 1644)  # MariaDB and MySQL drivers report every SIGNAL from a routine as 1644
 REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
-LISTS_SETTINGS = "YC006"  # no failure: the begin must be repeated with remember_settings
+LISTS_SETTINGS = "YC006"  # not a failure: begin again, this time with remember_settings
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
-SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
+SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000 means that the agent is settling the branch right now
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 COMMITTED_BY_APPLICATION = "YC003"
 IMPLICIT_COMMIT = 1399
-NEEDS_AUTOCOMMIT = 1400  # to end a prepared branch
+NEEDS_AUTOCOMMIT = 1400  # a prepared branch can be settled only in autocommit mode
 READ_ONLY_VIOLATION = "25006"
-READ_ONLY_SESSION = (READ_ONLY_VIOLATION, 1792)  # if the marker cannot be written
+READ_ONLY_SESSION = (READ_ONLY_VIOLATION, 1792)  # raised when a read-only session tries to write the marker
 NOT_SUPPORTED = "0A000"
 
 
 def error_code(error: BaseException) -> object:
-    """Return the error number of MariaDB and MySQL, or the SQLSTATE of PostgreSQL."""
+    """Return the MariaDB or MySQL error number, or the PostgreSQL SQLSTATE."""
     if error.args and isinstance(error.args[0], int):
         return error.args[0]
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
 
 
 def is_disconnection(error: BaseException) -> bool:
-    """Return whether the session has ended. The drivers' own errors have no code, or one of MySQL's client."""
+    """Return whether the connection was lost.
+
+    Errors raised by the driver itself have either no code or a MySQL client error number.
+    """
     code = error_code(error)
     if isinstance(error, OSError) or not code:
         return True
@@ -40,9 +43,10 @@ def is_disconnection(error: BaseException) -> bool:
 
 
 def can_follow_commit(error: BaseException) -> bool:
-    """Return whether a database may send this error although it has committed.
+    """Return whether this error can be reported even though the transaction committed.
 
-    PostgreSQL does that with a cancellation that arrives during the commit, if it then logs the statement's duration.
+    For example, PostgreSQL reports a cancellation that arrives during the commit if it then logs the statement's
+    duration.
     """
     code = error_code(error)
     is_from_mysql_driver = any(base.__name__ == "MySQLError" for base in type(error).__mro__)

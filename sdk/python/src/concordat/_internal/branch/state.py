@@ -1,4 +1,4 @@
-"""All that a branch knows about the run for which it works."""
+"""The state of a run that a request shares with its branches."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from .isolation import Isolation
 
 
 class RunState:
-    """The terms of a run in one request, and whether it has failed. Durations are seconds.
+    """A run's parameters and failure status, as seen by one request. Durations are in seconds.
 
-    The request makes it and passes it down, so that branches, local transactions and holds need not know the request.
+    The request creates this object and passes it down, so that branches, local transactions and holds do not depend on
+    the request itself.
     """
 
     def __init__(
         self, runtime: Runtime, header: TransactionHeader, keys: Sequence[str], isolation: Isolation | None, limit: str
     ) -> None:
-        """``limit`` completes the message "the run took longer than"."""
+        """``limit`` describes the timeout, and is appended to the error message "the run took longer than"."""
         self.runtime = runtime
         self.header = header
         self.id = header.id
@@ -31,57 +32,61 @@ class RunState:
         self.isolation = isolation
         self.independent = False
         self.second_call_advice = ""
-        self.in_caller = False  # no hold can join its branches with those of a service
-        self.reports_reads = False  # the run may go on after this request, and must know its protected reads (L3)
+        self.in_caller = False  # this is the caller, which cannot share a branch with a service, even in a hold
+        self.reports_reads = False  # the run may continue after this request, so report protected reads (L3)
         self.expires = time.monotonic() + header.timeout_ms / 1000
         self.timeout = Failure(RunTimeoutError, f"the run took longer than {limit}")
         self.mutex = threading.RLock()  # never held while waiting
 
         self.has_begun_branch = False
-        self.write_statements = 0  # how many statements have looked like writes
+        self.write_statements = 0  # the number of statements that looked like writes
         self.has_many_subtransactions = False
-        self.protected_reads: set[str] = set()  # the participants where one has ended
-        self.before_vote: list[Callable[[], object]] = []  # called only if the request would succeed
+        self.protected_reads: set[str] = set()  # participants in which a branch with protected reads has ended
+        self.before_vote: list[Callable[[], object]] = []  # final checks, run only if the request would succeed
 
         self.failure: Failure | None = None
         self._failed_in_nested_function = False
-        self.unavailable = False  # a database or service could not take part; only the report depends on it (L14)
-        self.ended = False  # it takes no more work
-        self.voted = False  # the failure is final
+        self.unavailable = False  # a database or service was unavailable; used only in the report (L14)
+        self.ended = False  # the request accepts no more work
+        self.voted = False  # ``failure`` can no longer change
 
     @property
     def connection_timeout(self) -> float:
-        """How many seconds it waits for a connection that others use: one of the pool, or that of a branch."""
+        """The number of seconds to wait for a pooled connection, or for a branch's connection to become free."""
         return max(1, self.header.lock_timeout_ms / 1000)
 
     def remaining(self) -> float:
         return self.expires - time.monotonic()
 
     def fail(self, failure: Failure) -> Error:
-        """Record a failure unless a graver one is known, and return its error."""
+        """Record a failure unless an equally or more severe one is known. Return the exception to raise."""
         with self.mutex:
             if not self.voted and (not self.failure or failure.gravity > self.failure.gravity):
                 self.failure = failure
         return failure.error(self.id)
 
     def forbid(self, message: str, cause: BaseException | None = None) -> Error:
-        """Forbid the commit. An earlier failure stays, because it may be the reason, and a conflict may be retried."""
+        """Mark the run as rollback-only, and return the exception to raise.
+
+        An earlier failure takes precedence, because it may be the root cause, and may be a conflict that can be
+        retried.
+        """
         with self.mutex:
             return self.fail(self.failure or Failure(RollbackOnlyError, message, cause))
 
     def nested_function_failed(self, raised: BaseException) -> None:
-        """Forbid the commit, because the outer function may catch the exception and return."""
+        """Mark the run as rollback-only, because the outer function might catch the exception and return normally."""
         with self.mutex:
             if self.may_commit():
                 self._failed_in_nested_function = True
                 self.forbid(f"the function of a nested transaction failed: {raised!r}", raised)
 
     def failure_overrides(self, raised: BaseException) -> bool:
-        """Return whether the caller gets the run's failure instead of what its function has raised."""
+        """Return whether to raise the run's failure in place of the transaction function's own exception."""
         return self.failure is not None and not self._failed_in_nested_function and isinstance(raised, Exception)
 
     def check(self) -> None:
-        """Raise an error unless the request may do more work."""
+        """Raise if the request has ended, or if the run has failed or timed out."""
         if self.ended:
             raise NoTransactionError(
                 "the request has ended, or has begun to stream its response: do this work earlier. "

@@ -1,4 +1,4 @@
-"""What the text of a statement tells. The scanner in localtx.sqltext finds that out."""
+"""The properties of a SQL statement that the scanner in ``localtx.sqltext`` derives from its text."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Final, Literal
 
 Trait = Literal["control", "notify", "session-lock", "advisory-lock", "advisory-unlock", "write", "session", "own-wait"]
 
-UNKNOWN: Final = "?"  # a setting whose name or scope the text does not show
+UNKNOWN: Final = "?"  # stands for a setting whose name or scope cannot be determined from the text
 
 
 @dataclass
 class Statement:
-    """All that is sent to the database as one text. Instances are cached, so do not change them."""
+    """Describes one SQL string, which may contain several statements. Instances are cached: do not modify them."""
 
     traits: set[Trait] = field(default_factory=set)
-    local: list[str] = field(default_factory=list)  # PostgreSQL's settings that it changes for the transaction
-    session: list[str] = field(default_factory=list)  # and those that it changes for the session
+    local: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the transaction
+    session: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the session
     mentions_isolation: bool = False
-    names_transaction_lock: bool = False  # it takes one of PostgreSQL's advisory locks for the transaction
-    is_plain_read: bool = False  # as sdk/testdata/plain-reads.json defines it, for PostgreSQL
+    names_transaction_lock: bool = False  # the text acquires a transaction-level advisory lock in PostgreSQL
+    is_plain_read: bool = False  # PostgreSQL only; defined by sdk/testdata/plain-reads.json
 
     # These are set only if the text is a single statement.
     outline: str = ""
@@ -35,7 +35,7 @@ class Statement:
 
     @property
     def names_session_lock(self) -> bool:
-        """Whether it takes or releases one of PostgreSQL's advisory locks for the session."""
+        """Whether the text acquires or releases a session-level advisory lock in PostgreSQL."""
         return not self.traits.isdisjoint({"advisory-lock", "advisory-unlock"})
 
     @property

@@ -1,4 +1,4 @@
-"""A branch in test mode, which is an ordinary transaction in any dialect."""
+"""The branch used in test mode, which is an ordinary transaction in any database."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from .isolation import Isolation
 
 
 class OrdinaryBranch(Branch):
-    """It needs none of the agent's routines, and stays open until ``commit``."""
+    """A branch that is never prepared, and needs no stored routines. It stays open until ``commit``."""
 
-    is_bound_to_thread = True  # as a connection to SQLite is
+    is_bound_to_thread = True  # SQLite connections cannot be shared between threads
 
     def commit(self) -> None:
         with self.lock:
@@ -19,7 +19,7 @@ class OrdinaryBranch(Branch):
                 self.is_open = False
 
     def has_written(self, counters: object) -> bool:
-        return False  # only the text tells
+        return False  # test mode detects writes only from the SQL text
 
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
         self.is_open = True
@@ -41,7 +41,8 @@ class OrdinaryBranch(Branch):
             if verb == "ROLLBACK":
                 self.query("ROLLBACK TO SAVEPOINT concordat_run")
             self.query("RELEASE SAVEPOINT concordat_run")
-        elif getattr(connection, "autocommit", None) is True:  # some drivers ignore their methods then
+        elif getattr(connection, "autocommit", None) is True:
+            # Some drivers ignore commit() and rollback() in this mode.
             self.query(verb)
         else:
             (connection.commit if verb == "COMMIT" else connection.rollback)()

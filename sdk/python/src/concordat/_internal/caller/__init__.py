@@ -1,4 +1,4 @@
-"""The caller, which runs a function as a transaction: it commits each run or rolls it back, and retries.
+"""The caller's side: runs a function as a transaction, commits or rolls back, and retries after conflicts.
 
-``retry`` has the loop over the runs, and ``commit`` the end of each.
+``retry`` contains the retry loop, and ``commit`` ends each individual run.
 """

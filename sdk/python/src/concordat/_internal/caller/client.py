@@ -1,4 +1,4 @@
-"""The caller's interface."""
+"""The public API for starting transactions: ``Client`` and the ``transaction`` decorator."""
 
 from __future__ import annotations
 
@@ -30,18 +30,20 @@ T = TypeVar("T")
 
 
 class Client:
-    """A connection to a cluster, which threads and event loops can share. Durations are seconds.
+    """A client for a Concordat cluster. It can be shared by threads and event loops. All durations are in seconds.
 
-    Without ``nodes``, the variables CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS, CONCORDAT_TOKEN and CONCORDAT_CA
-    give what the arguments do not. A client without any node fails at its first use, except in test mode.
+    If ``nodes`` is omitted, missing arguments are read from the environment variables CONCORDAT_HTTP_NODES,
+    CONCORDAT_CREDENTIALS, CONCORDAT_TOKEN and CONCORDAT_CA. A client with no nodes fails on first use, except in test
+    mode.
 
     Args:
         nodes: The URLs of the nodes' HTTP interfaces.
-        credentials: A PEM file with certificate, CAs and key, or a directory with tls.crt, tls.key and ca.crt.
-        token: A bearer token, instead of credentials.
-        ca: A PEM file with the CAs to trust. The default is those of the credentials, or else the system's.
-        signing_keys: The keys that are shared with the services, each at least 32 characters. The first signs the
-            calls. The default is CONCORDAT_SIGNING_KEYS. Without a key, a transaction can make no call.
+        credentials: A PEM file containing the client certificate, CA certificates and private key, or a directory
+            containing tls.crt, tls.key and ca.crt.
+        token: A bearer token, as an alternative to ``credentials``.
+        ca: A PEM file of trusted CAs. Defaults to the CAs in ``credentials``, or else the system's trust store.
+        signing_keys: The keys shared with services, each at least 32 characters long. The first key signs outgoing
+            calls. Defaults to CONCORDAT_SIGNING_KEYS. Without a key, transactions cannot call services.
     """
 
     def __init__(
@@ -86,40 +88,44 @@ class Client:
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
-        """Run a function as a transaction, and commit unless it raises. Inside a run, join that run.
+        """Run a function in a transaction, and commit unless it raises. If a transaction is active, join it.
 
-        The function runs again after a conflict, so give effects outside the databases to ``after_commit``.
+        The function is retried after a conflict, so defer side effects such as email with ``after_commit``.
 
         Args:
-            function: It must begin and commit its local transactions itself.
-            id: A chosen id, which commits at most once: 1 to 48 of [A-Za-z0-9._-].
-            name: Transactions of one name wait only briefly for locks after one of them seems to have deadlocked.
-                The default is the function's name, or the place of a lambda in the source.
-            max_retries: How often the function may run again: 0 is never, and None is until the deadline.
-            hold: Let services keep their database transactions open between calls. The function can then call one
-                service several times, and read its own writes. Parallel calls run one after the other.
-            one_phase_commit: Let a run that has used only one engine or alias commit there directly, without a prepare
-                and without the cluster. That is about twice as fast. A run that has started a call, has a payload, is
-                serializable or has an ``id`` commits as always, and ``Result.one_phase`` tells which way it went. A run
-                that commits directly is a local transaction, and gives up what the cluster's record provides: ``get``,
-                the console and the list of lost commits omit it; a former primary that still runs accepts it; and if
-                the answer to its commit is lost, no callback runs, and only the data tell the outcome. Inside a run and
-                in test mode it has no effect.
-            isolation: The level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes the
-                transaction serializable across all its databases, together with all others that ask for it. Every route
-                that it calls must declare that level too.
-                Such a transaction has more conflicts, so allow retries, and what the function has read is valid
-                only once the transaction has committed. To go on after a failed call, or to call one database twice, it
-                needs ``hold``. Payloads, independent work and read replicas fail with RollbackOnlyError, and so does a
-                nested function that asks for this level in a weaker run. docs/guides/isolation.md says what holds.
-            timeout: The time for one run, at most 60.
-            deadline: The time for all runs and the commit.
+            function: Called without arguments. It must begin and commit its own local transactions.
+            id: An idempotency key: at most one transaction with this id commits. It consists of 1 to 48 characters from
+                [A-Za-z0-9._-]. By default, every run gets a random id.
+            name: Groups similar transactions. After a suspected deadlock, transactions with the same name temporarily
+                use a short lock timeout. Defaults to the function's name, or a lambda's file and line.
+            max_retries: The maximum number of retries. 0 disables retries, and None retries until the deadline.
+            hold: Let services keep their database transactions open between calls, so that the function can call a
+                service several times and read its own writes. Concurrent calls are sent one at a time.
+            one_phase_commit: If the run used only one engine or alias, commit there directly, without a prepare and
+                without the cluster. This is about twice as fast. It does not apply if the run made a call, added a
+                payload, is serializable or has an ``id``; ``Result.one_phase`` reports whether it applied. The cluster
+                keeps no record of a one-phase commit, so the transaction is missing from ``get``, the console and the
+                list of lost commits, and a former primary that is still running will accept it. If the response to the
+                commit is lost, no callback runs, and you must check the data to learn the outcome. The option is
+                ignored in nested transactions and in test mode.
+            isolation: The isolation level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes
+                the transaction serializable across all its databases, relative to other transactions at that level.
+                Every route that it calls must declare that level too. Serializable transactions conflict more often, so
+                allow retries, and trust their reads only after the commit. They need ``hold`` to continue after a
+                failed call, or to call the same database twice. Payloads, independent work and read replicas raise
+                RollbackOnlyError, as does requesting this level inside a weaker transaction. See
+                docs/guides/isolation.md for the exact guarantees.
+            timeout: The time limit for each run, at most 60 seconds.
+            deadline: The total time limit for all runs and the commit, in seconds.
+
+        Returns:
+            A Result containing the function's return value and the transaction id.
 
         Raises:
-            UnknownOutcomeError: The transaction may have committed. It also replaces an Exception that a signal handler
-                raises during the commit. After any other Exception, this call has not committed.
-            BaseException: One that is no Exception, such as KeyboardInterrupt, propagates. If the transaction may have
-                committed, its ``__cause__`` is an UnknownOutcomeError, which is also logged.
+            UnknownOutcomeError: The transaction may have committed. This error also replaces an Exception raised by a
+                signal handler during the commit. Any other Exception means that this call did not commit.
+            BaseException: Exceptions that do not derive from Exception, such as KeyboardInterrupt, always propagate. If
+                the transaction may have committed, their ``__cause__`` is an UnknownOutcomeError, which is also logged.
         """
         options = Options(
             id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
@@ -139,11 +145,11 @@ class Client:
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
-        """Like ``run``, for an async function.
+        """Like ``run``, but for an async function.
 
-        A cancellation rolls back, unless the commit has been requested. The commit then goes on, and the ``__cause__``
-        of the CancelledError is an UnknownOutcomeError. ``asyncio.timeout`` wraps both in a TimeoutError, which
-        therefore does not prove a rollback: prefer the option ``deadline``.
+        Cancelling the task rolls the transaction back, unless the commit has already been requested. In that case the
+        commit continues, and the CancelledError has an UnknownOutcomeError as its ``__cause__``. ``asyncio.timeout``
+        raises TimeoutError in both cases, so that error does not prove a rollback. Prefer the ``deadline`` option.
         """
         options = Options(
             id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
@@ -151,32 +157,37 @@ class Client:
         return await _arun(self, options, function)
 
     def submit(self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30) -> Result[None]:
-        """Commit one JSON payload for each participant. Repeating it with its id returns the first outcome."""
+        """Atomically commit JSON payloads, keyed by participant name.
+
+        Repeating the call with the same ``id`` reports the original outcome.
+        """
         begun = _begin(self, Threads(), Options(id, deadline=deadline))
         return begun.complete(begun.submit(payloads))
 
     async def asubmit(
         self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30
     ) -> Result[None]:
-        """Like ``submit``."""
+        """The asyncio version of ``submit``."""
         begun = _begin(self, Asyncio(), Options(id, deadline=deadline))
         return await begun.acomplete(begun.submit(payloads))
 
     def get(self, id: str, *, deadline: float = 30) -> Outcome:
-        """Return the outcome of a transaction. An unknown id is a ClusterError with the reason NOT_FOUND.
+        """Return the outcome of a transaction.
 
-        The cluster logs no run that was rolled back before its commit, that only read, or that committed in one phase.
+        Raises:
+            ClusterError: With the reason NOT_FOUND if the id is unknown. The cluster does not log runs that rolled back
+                before requesting a commit, that only read, or that committed in one phase.
         """
         return drive(_begin(self, Threads(), Options(id, deadline=deadline)).get(id))
 
     async def aget(self, id: str, *, deadline: float = 30) -> Outcome:
-        """Like ``get``."""
+        """The asyncio version of ``get``."""
         return await _begin(self, Asyncio(), Options(id, deadline=deadline)).get(id)
 
 
 @functools.cache
 def default_client() -> Client:
-    """Return the one client that the CONCORDAT_* variables configure."""
+    """Return the shared client, which is configured by the CONCORDAT_* environment variables."""
     return Client()
 
 
@@ -207,10 +218,11 @@ def transaction(
     timeout: float = 10,
     deadline: float = 30,
 ) -> Callable[..., Any]:
-    """Decorate a function, sync or async, so that each call is a transaction. ``Client.run`` describes the options.
+    """Decorate a sync or async function so that each call runs in a transaction. See ``Client.run`` for the options.
 
-    Existing code does not expect to run twice, so this retries only if ``max_retries`` says so. Otherwise it waits for
-    a lock for a quarter to a half of its timeout, and then raises ConflictError.
+    Unlike ``Client.run``, the decorator does not retry unless you set ``max_retries``, because existing code may not be
+    safe to run twice. Without retries, a statement waits for a lock for between a quarter and half of ``timeout``, and
+    then raises ConflictError. ``client`` defaults to ``default_client()``.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -254,7 +266,7 @@ def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transac
 
 
 def _run(client: Client | None, options: Options, function: Callable[[], Any]) -> Result[Any]:
-    if request := current():  # a service that joins needs no client
+    if request := current():  # joining an active transaction needs no client
         return Result(drive(_join(request, Threads(), options, function)), request.id)
 
     begun = _begin(client, Threads(), options)
@@ -282,7 +294,7 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
     if options.serializable and not request.header.serializable:
         raise request.state.forbid(NESTED_REFUSAL)
 
-    # A branch that has begun with a weaker level refuses its next statement.
+    # If a branch has already begun at a weaker level, its next statement will fail.
     request.state.isolation = strictest(request.state.isolation, options.isolation)
     try:
         return await runtime.call(function, request.state.remaining())

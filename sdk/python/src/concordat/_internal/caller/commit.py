@@ -1,4 +1,4 @@
-"""The end of a run: the caller asks the cluster to commit what is prepared, or releases it."""
+"""Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _outcome(id: str, answer: Json) -> Outcome:
 
 
 class Committer:
-    """Makes the calls to the cluster for one transaction. It raises RetryError if another run may succeed."""
+    """Talks to the cluster on behalf of one transaction. Its methods raise RetryError if a new run may succeed."""
 
     def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
         self._cluster = cluster
@@ -45,12 +45,12 @@ class Committer:
         return _outcome(id, await self._cluster.get(self._attempts.runtime, id, self._attempts.deadline))
 
     async def admit(self) -> tuple[str, str]:
-        """Wait until a run may start. Return the prefix of its id, and its ``since``."""
+        """Wait until a run may start. Return the required id prefix, and the log index to send as ``since``."""
         status = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
         return status.body.get("id_prefix", ""), status.body["index"]
 
     async def await_unused(self, id: str) -> None:
-        """Return if a chosen id is free. Otherwise report what another call has done with it."""
+        """Return once an application-chosen id is known to be unused. Otherwise raise the other call's outcome."""
         deadline = max(self._attempts.deadline, time.monotonic() + 1)
         backoff, seen_undecided = Backoff(self._attempts.runtime, deadline), False
         while True:
@@ -75,7 +75,7 @@ class Committer:
                 raise UnknownOutcomeError(f"another call has begun transaction {id}, which is still undecided", id)
 
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
-        """Commit a transaction that has no run."""
+        """Commit a transaction that consists only of payloads."""
         tries = Tries()
         try:
             answer = await self._submit(id, {"since": since, "branches": branches}, tries, self._attempts.deadline)
@@ -84,14 +84,14 @@ class Committer:
         return self._result(id, answer)
 
     async def end(self, run: Run, succeeded: bool) -> Result[None] | None:
-        """Return None if the run is rolled back without a Submit."""
+        """Commit or roll back a run, and run its callbacks. Return None if it was rolled back without a Submit."""
         result, rolled_back = None, False
         try:
             prepared = await run.vote(succeeded)
             if run.one_phase is OnePhaseOutcome.UNKNOWN:
                 raise self._unknown_in_one_phase(run)
 
-            if run.one_phase is OnePhaseOutcome.COMMITTED:  # even if a timeout or a cancellation has come meanwhile
+            if run.one_phase is OnePhaseOutcome.COMMITTED:  # even if it has since timed out or been cancelled
                 result = Result(None, run.id, one_phase=True)
             elif prepared and not run.cancelled:
                 self.report.is_logged = True
@@ -103,7 +103,7 @@ class Committer:
         except (Error, RetryError):
             rolled_back = not self._attempts.requested_commit
             raise
-        except BaseException:  # a signal handler has raised it, and the locks must not stay until the timeout
+        except BaseException:  # raised by a signal handler; release the locks now, rather than at the timeout
             if not self._attempts.requested_commit:
                 await self._roll_back(run)
                 rolled_back = True
@@ -118,7 +118,7 @@ class Committer:
                 await run.run_callbacks(committed=False)
 
         if run.called and not run.all_receipts():
-            await self._release(run)  # a failed call, also one of a service, may have left a branch
+            await self._release(run)  # a failed call, here or further downstream, may have left a branch behind
         await run.run_callbacks(committed=True)
         return result
 
@@ -126,7 +126,8 @@ class Committer:
         self._attempts.requested_commit = None
         await run.close(commit=False)
 
-        # A failed commit leaves no branch. But its Release tells the leader that the database may refuse branches (F3).
+        # A failed one-phase commit leaves no branch, but its Release warns the leader that the database may be refusing
+        # branches (F3).
         may_have_left_branches = run.called or run.own_receipts()
         if may_have_left_branches or run.one_phase is OnePhaseOutcome.ROLLED_BACK:
             await self._release(run)
@@ -164,7 +165,7 @@ class Committer:
         committed = answer["outcome"] == "COMMIT"
         settled = await run.close(committed)
         if committed and not settled:
-            # The agents commit them, and the cluster waits for that unless they are listed as the caller's own.
+            # Leave our branches to the agents. The cluster waits for them only if they are not listed in own_receipts.
             body |= {"receipts": run.receipts + own, "own_receipts": []}
             answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
 
@@ -176,11 +177,11 @@ class Committer:
         return self._result(run.id, answer)
 
     async def _recover(self, run: Run, error: ClusterError, tries: Tries) -> Json:
-        """Handle a failed Submit. Return an answer if the run has committed nevertheless."""
+        """Handle a failed Submit. Return a response if the run committed anyway, and raise otherwise."""
         if not tries.sent:
             await run.close(commit=False)
 
-        # A proxy may have repeated a Submit that was sent, so only the Release can allow a rollback.
+        # A proxy may have duplicated a Submit that was sent, so roll back only if the Release confirms the abort.
         outcome = await self._release(run)
         if outcome == "COMMIT":
             participants = [*map(participant_of, run.receipts), *(branch["participant"] for branch in run.payloads)]
@@ -190,11 +191,11 @@ class Committer:
         elif tries.unanswered:
             raise self._unknown(error)
         elif tries.sent:
-            run.take_callbacks()  # none may run while a copy of the Submit could commit
+            run.take_callbacks()  # discard them, because a duplicate of the Submit could still commit
         raise self._failed(error)
 
     def _failed(self, error: ClusterError) -> Exception:
-        """Return what to raise for a Submit that has certainly not committed."""
+        """Return the exception to raise for a Submit that definitely did not commit."""
         self._attempts.requested_commit = None
         self.report.is_logged = False
         if error.details.get("action") != "RETRY":
@@ -209,8 +210,9 @@ class Committer:
 
     async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
         body = {"id": id, "wait": "COMPLETED", "chosen_id": self._chosen_id is not None, **body}
-        deadline = max(deadline, time.monotonic() + 1)  # a hopeless try would only make the outcome unknown
-        tries.stop_runs = not body["branches"]  # with payloads, it may only be waiting for a slow vote
+        # Allow at least 1 s. A Submit with no time to finish would only make the outcome unknown.
+        deadline = max(deadline, time.monotonic() + 1)
+        tries.stop_runs = not body["branches"]  # a Submit with payloads may just be waiting for a slow vote
 
         self._attempts.requested_commit = RequestedCommit(id)
         answer = await self._cluster.submit(self._attempts.runtime, body, deadline, tries)
@@ -220,7 +222,7 @@ class Committer:
         return answer
 
     async def _release(self, run: Run) -> str | None:
-        # The tries go on after the waiting, or the locks would stay until the run's timeout.
+        # Wait for 1 s, and then keep trying in the background. Giving up would leave the locks until the run's timeout.
         return await self._attempts.runtime.wait(self._send_release(run), 1)
 
     async def _send_release(self, run: Run) -> str | None:
@@ -237,7 +239,7 @@ class Committer:
         if _outcome(id, answer) is Outcome.ABORT:
             self._attempts.requested_commit = None
             error = _aborted(id, answer)
-            if error.code == "CONFLICT" and not self._chosen_id:  # a chosen id stays aborted
+            if error.code == "CONFLICT" and not self._chosen_id:  # an aborted idempotency key cannot be reused
                 self.report.note_failure("OTHER_CONFLICT", error.participant)
                 raise RetryError(ConflictError(str(error), id))
             raise error

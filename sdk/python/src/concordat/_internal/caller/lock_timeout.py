@@ -1,4 +1,4 @@
-"""How long a run waits for a lock (L9)."""
+"""Chooses how long a run waits for locks (L5)."""
 
 import random
 import time
@@ -7,7 +7,7 @@ from ..wire.names import MAX_TIMEOUT
 
 
 class Deadlocks:
-    """The names of a client's transactions that probably deadlock: a long lock wait has timed out in the last 10 s."""
+    """The names of transactions suspected of deadlocking, because a long lock wait timed out in the last 10 s."""
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
@@ -16,15 +16,19 @@ class Deadlocks:
         return self._until.get(name, 0) > time.monotonic()
 
     def add(self, name: str) -> None:
-        # Threads need no lock for a copy. A name that a race loses comes back with its next timeout.
+        # Copy on write, so that no lock is needed. If a race loses a name, its next timeout adds it again.
         now = time.monotonic()
         self._until = {other: until for other, until in self._until.items() if until > now} | {name: now + 10}
 
 
 def choose_lock_timeout(timeout: float, age: float, may_retry: bool, probably_deadlocks: bool) -> tuple[float, bool]:
-    """Return the seconds, and whether their expiry suggests a deadlock. ``age`` counts from the first run."""
-    # A run must wait in the database's queue, or it never gets a popular row. But no database sees a deadlock
-    # across two databases, and only a lock timeout ends one. The jitter lets one side survive.
+    """Return the lock timeout in seconds, and whether reaching it suggests a deadlock.
+
+    ``age`` is the time since the transaction's first run started.
+    """
+    # The timeout must be long enough to get through the lock queue of a contended row. But it is also the only way to
+    # break a deadlock across databases, which no single database can detect. The jitter makes one side time out first,
+    # so that the other survives.
     if not may_retry:
         return timeout * random.uniform(0.25, 0.5), False
     if probably_deadlocks:

@@ -1,4 +1,4 @@
-"""What the application passes to a transaction, and what it gets back."""
+"""The options and result types of a transaction."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 
 class Outcome(enum.Enum):
+    """The cluster's decision about a transaction, as returned by ``Client.get``."""
+
     COMMIT = "COMMIT"
     ABORT = "ABORT"
     UNDECIDED = "UNDECIDED"
@@ -22,22 +24,22 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True)
 class Result(Generic[T]):
-    """A committed transaction."""
+    """The result of a committed transaction."""
 
     value: T
-    """What the function has returned."""
+    """The transaction function's return value."""
     id: str
     pending: Sequence[str] = ()
-    """The participants that have yet to apply the commit. Until then, a read there may not see it."""
+    """The participants that have not applied the commit yet. Reads there may not see the writes until they do."""
     results: Mapping[str, Any] = field(default_factory=dict)
-    """What each participant has returned for its payload. A result that is not JSON is a string in base64."""
+    """The result of each payload, keyed by participant. Results that are not JSON are base64-encoded strings."""
     one_phase: bool = False
-    """Whether the run has committed without the cluster: see the option ``one_phase_commit`` of ``Client.run``."""
+    """Whether the run committed without the cluster. See the ``one_phase_commit`` option of ``Client.run``."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """See Client.run."""
+    """The validated options of a transaction, which are documented in ``Client.run``."""
 
     id: str | None = None
     name: str = ""

@@ -1,4 +1,4 @@
-"""What `tx list`, the console and the span show about a transaction (L14)."""
+"""The diagnostics that ``concordat tx list``, the console and the trace span show for a transaction (L14)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MAX_CALLS = 16
 
 
 class Report:
-    """That of one transaction, over all its runs."""
+    """Collects the diagnostics for one transaction, across all its runs."""
 
     def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
         self._cluster = cluster
@@ -23,8 +23,8 @@ class Report:
 
         self.last_id = ""
         self.last_calls = CallLog()
-        self.was_raised_by_function = False  # the error that ends the transaction
-        self.is_logged = False  # the cluster has, or may have, a decision about the last run
+        self.was_raised_by_function = False  # the final exception came from the application's function
+        self.is_logged = False  # the cluster may have logged a decision for the last run
 
     def body(self) -> Json:
         duration = f"{time.monotonic() - self._attempts.started:.3f}s"
@@ -47,7 +47,7 @@ class Report:
         self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
 
     async def send_rollback(self, error: BaseException) -> None:
-        """Tell the cluster of a rollback that it has not logged, so that `tx list` and the console show it (L14)."""
+        """Report a rollback that the cluster has not logged, so that ``tx list`` and the console can show it."""
         has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
         is_unlogged_rollback = self.last_id and not self.is_logged and not self._attempts.requested_commit
         if not is_unlogged_rollback or (has_other_outcome and not self.was_raised_by_function):

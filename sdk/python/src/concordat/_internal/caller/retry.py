@@ -1,4 +1,4 @@
-"""Runs the caller's function, and runs it again after a conflict (L5)."""
+"""Runs the caller's transaction function, and retries it after a conflict (L5)."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ _MAX_REPEATED_CALLS = 3
 
 _warnings = Warnings()
 
-# Called before a transaction's first run. Each raises an error if a framework's work would escape from it.
+# Checks to make before a transaction's first run. Each raises if a framework would bypass the transaction.
 preconditions: list[Callable[[], object]] = []
 
 
 def _add_note(error: Exception, note: str) -> None:
     """Add a line to the traceback of the application's exception, without changing its type or message."""
     if sys.version_info >= (3, 11):
-        with suppress(AttributeError):  # a frozen dataclass
+        with suppress(AttributeError):  # the exception may be a frozen dataclass
             error.add_note(note)
 
 
@@ -56,7 +56,7 @@ def _extend_message(error: Error, text: str) -> None:
 
 
 def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error:
-    """Return the failure's error. It takes precedence over what the function raised, which it may have caused."""
+    """Return the exception for a failure. It replaces the function's own exception, which may be just a symptom."""
     error = failure.error(run.id)
     if raised:
         is_same_error = type(raised) is type(error) and str(raised) == str(error)
@@ -65,13 +65,13 @@ def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error
 
 
 def _is_repeated_call(run: Run, failure: Failure) -> bool:
-    """Report whether a service saw a second call, although the caller knows of no first. A proxy probably sent it."""
+    """Return whether a service saw a second call although the caller knows of no first, suggesting a proxy retry."""
     knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.state.protected_reads)
     return failure.kind is SecondCallError and not knows_first_call
 
 
 class Transaction:
-    """One call of a client's method, over all its runs."""
+    """One invocation of a Client method, including all its retries."""
 
     def __init__(self, attempts: Attempts, committer: Committer, keys: Sequence[str], deadlocks: Deadlocks) -> None:
         self._attempts = attempts
@@ -80,16 +80,16 @@ class Transaction:
         self._keys = keys
         self._deadlocks = deadlocks
         self._chosen_id = attempts.options.id
-        self._outer_context = context.get()  # a signal handler that raises can keep Bound from restoring it
+        self._outer_context = context.get()  # saved because an exception from a signal handler can interrupt Bound
 
         self._repeated_calls = 0
         self._last_error: Error | None = None
 
     def complete(self, step: Step[T]) -> T:
-        """Run ``run`` or ``submit`` in this thread, so that no exception hides a commit.
+        """Drive ``run`` or ``submit`` on this thread, making sure that no exception hides a possible commit.
 
-        A signal handler can raise in any call, even in the ``__exit__`` of a context manager. This is therefore a plain
-        try statement, and its callers must return without a further call.
+        A signal handler can raise inside any function call, even a context manager's ``__exit__``. This method
+        therefore uses a plain try statement, and its callers must return without making any further call.
         """
         try:
             return drive(step)
@@ -99,7 +99,7 @@ class Transaction:
             raise
 
     async def acomplete(self, step: Step[T]) -> T:
-        """Like ``complete``, on asyncio."""
+        """The asyncio version of ``complete``."""
         try:
             return await step
         except BaseException as error:
@@ -122,7 +122,7 @@ class Transaction:
         if isinstance(error, Exception):
             raise unknown from error
 
-        # A cancellation or an exit must propagate as it is, and usually nothing prints its traceback.
+        # A cancellation or exit must propagate unchanged. Log the outcome too, as the traceback is rarely printed.
         unknown.__cause__, error.__cause__ = error.__cause__, unknown
         logger.warning("%s", unknown)
 
@@ -242,7 +242,7 @@ class Transaction:
 
     def _fail(self, run: Run, failure: Failure, raised: BaseException | None) -> NoReturn:
         """Raise the error of a failed run, or RetryError to ask for another run."""
-        # A last run that had only a remnant of the time says less than the one before it.
+        # If the deadline cut this run short, the previous run's error is more informative than the timeout.
         if failure.kind is RunTimeoutError and run.cut_short and self._last_error:
             raise self._last_error
 

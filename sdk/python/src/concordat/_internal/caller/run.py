@@ -23,7 +23,7 @@ _TEST_TIMEOUT = 3600  # seconds for a run in test mode, which may be paused in a
 
 @dataclass(frozen=True)
 class RequestedCommit:
-    """A commit that the cluster, or in one phase the database, may have received."""
+    """A commit request that may have reached the cluster or, for a one-phase commit, the database."""
 
     id: str
     in_one_phase: bool = False
@@ -31,14 +31,15 @@ class RequestedCommit:
 
 @dataclass
 class Attempts:
-    """How many runs a transaction has had, and how many more it may have. Times are those of time.monotonic."""
+    """The state shared by all runs of a transaction, including its retry budget. Times use ``time.monotonic``."""
 
     runtime: Runtime
     options: Options
     in_test_mode: bool = False
-    started: float = field(default_factory=lambda: time.monotonic())  # a test may replace that function
+    started: float = field(default_factory=lambda: time.monotonic())  # looked up late, because tests patch it
     retries: int = 0
-    requested_commit: RequestedCommit | None = None  # set before it is sent, and cleared only by a certain rollback
+    # Set before a commit is requested, and cleared only once a rollback is certain.
+    requested_commit: RequestedCommit | None = None
 
     @property
     def deadline(self) -> float:
@@ -50,7 +51,7 @@ class Attempts:
 
 
 def payload_branch(participant: str, payload: object) -> Json:
-    # The copy fails now if the payload is not JSON, and stays the same for all tries.
+    # A round trip through JSON rejects an invalid payload early, and protects the payload from later modification.
     return {"participant": participant, "payload": json.loads(json.dumps(payload, allow_nan=False))}
 
 
@@ -92,7 +93,7 @@ class Run(Request):
 
     @property
     def ends_in_one_phase(self) -> bool:
-        """Whether the caller allows that, and one branch is all that the run can have changed (L16)."""
+        """Whether one-phase commit is allowed, and the run cannot have changed anything but one branch (L16)."""
         return self._allows_one_phase and len(self.schedulers) == 1 and not self.called and not self.payloads
 
     @property
@@ -111,10 +112,11 @@ class Run(Request):
             await only.branch.run(commit_in_one_phase, only.branch, only.last_turn(), self._check_before_commit)
 
     def _check_before_commit(self) -> None:
-        """Make the checks that otherwise follow the prepare, because nothing can undo a commit."""
+        """Run the checks that normally follow the prepare. They must come first here, since a commit is final."""
         self._check_obstacles()
 
-        # This may run in another thread. In this order, a cancellation either prevents the commit or learns of it.
+        # This may run on another thread. Recording the commit before reading ``cancelled`` guarantees that a concurrent
+        # cancellation either prevents the commit or sees it.
         self._attempts.requested_commit = RequestedCommit(self.id, in_one_phase=True)
         if self.cancelled:
             self.state.forbid("the transaction was cancelled")
@@ -124,12 +126,12 @@ class Run(Request):
         self.payloads.append(payload_branch(participant, payload))
 
     def identity(self) -> Json:
-        """Return the fields that the Submit and the Release share. With "held", the agents end lost holds."""
+        """Return the fields common to Submit and Release. "held" tells the agents to terminate any lost holds."""
         return {"run": self.header.run, "since": self.since, **({} if self.tickets is None else {"held": True})}
 
 
 class RetryError(Exception):
-    """The run is rolled back, and the next one may succeed."""
+    """Tells the retry loop that the run was rolled back, and that a new run may succeed."""
 
     def __init__(self, error: Error) -> None:
         self.error = error

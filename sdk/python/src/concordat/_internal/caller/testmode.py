@@ -13,7 +13,7 @@ from .run import Attempts, RetryError, Run
 
 
 class CommitterInTestMode(Committer):
-    """It replaces every call to the cluster."""
+    """A Committer that simulates the cluster in memory."""
 
     def __init__(self, mode: Mode, attempts: Attempts) -> None:
         super().__init__(Cluster([]), attempts)

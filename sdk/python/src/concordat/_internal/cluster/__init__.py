@@ -1,1 +1,1 @@
-"""The client of the cluster: it finds a node, and repeats a call until it has an answer."""
+"""The client for the Concordat cluster. It finds a usable node, and resends each request until it gets a response."""

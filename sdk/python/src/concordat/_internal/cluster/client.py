@@ -1,4 +1,7 @@
-"""The calls to the cluster, such as Submit and Release: finding a node, and repeating tries."""
+"""Sends requests such as Submit and Release to the cluster, with node discovery and automatic resending.
+
+Each transmission of a request is called a *try*. A failed try is *unanswered* if it may still have taken effect.
+"""
 
 from __future__ import annotations
 
@@ -22,31 +25,34 @@ TRY_TIMEOUT = 5.0
 
 @dataclass
 class Tries:
-    """What has happened to the tries of one call."""
+    """Accumulates what is known about the failed tries of one request."""
 
-    stop_runs: bool = False  # while the call is unanswered (L8)
+    stop_runs: bool = False  # input: block new runs while this request is unanswered (L8)
+    # A failed try got as far as connecting to a node.
     sent: bool = False
+    # A failed try may have taken effect.
     unanswered: bool = False
 
 
 class Cluster:
-    """Deadlines are times of time.monotonic."""
+    """A client for one cluster. All deadlines are ``time.monotonic()`` values."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self.nodes = nodes
         self._status: Status | None = None
-        self._doubted = 0.0  # a Status that was asked for before this time is of no use
+        self._doubted = 0.0  # a Status requested before this time is stale
         self._failed: Node | None = None
-        self._search_locks: dict[int, threading.Lock] = {}  # by process
-        self._detectors: dict[int, FailureDetector] = {}  # by process
+        self._search_locks: dict[int, threading.Lock] = {}  # keyed by process id
+        self._detectors: dict[int, FailureDetector] = {}  # keyed by process id
         self._last_miss: tuple[float, TryError] | None = None
-        self._unanswered: set[object] = set()  # the Submits that are being repeated
+        self._unanswered: set[object] = set()  # one token for each unanswered Submit that is being resent
 
     def doubt(self, failed: Node | None = None) -> None:
+        """Invalidate the cached Status. The next search avoids the ``failed`` node if possible."""
         self._doubted, self._failed = time.monotonic(), failed
 
     async def admit(self, runtime: Runtime, deadline: float) -> Status:
-        """Wait until a run may start (L8)."""
+        """Wait until a new run may start. Without a leader, its prepared branches would only hold locks (L8)."""
         if not self.nodes:
             raise ClusterError(
                 "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "
@@ -66,24 +72,24 @@ class Cluster:
                 raise ClusterError(f"no leader was found before the deadline: {problem}")
 
     async def submit(self, runtime: Runtime, body: Json, deadline: float, tries: Tries) -> Json:
-        """Ask for the commit of the transaction that the body names."""
+        """Ask the cluster to commit the transaction described in the body."""
         return await self._call(runtime, body["id"], "", body, deadline, tries)
 
     async def release(self, runtime: Runtime, id: str, body: Json, deadline: float) -> Json:
-        """Ask for the rollback of a run. The answer has its outcome, which may be COMMIT."""
+        """Ask the cluster to roll back a run. The response contains the actual outcome, which may be COMMIT."""
         return await self._call(runtime, id, f"/{id}:release", body, deadline)
 
     async def get(self, runtime: Runtime, id: str, deadline: float) -> Json:
         return await self._call(runtime, id, f"/{id}", None, deadline)
 
     async def check(self, runtime: Runtime, id: str, deadline: float) -> Json:
-        """Ask whether a chosen id is free."""
+        """Ask whether an id chosen by the application is still unused."""
         return await self._call(runtime, id, f"/{id}:check", {}, deadline)
 
     async def _call(
         self, runtime: Runtime, id: str, path: str, body: Json | None, deadline: float, tries: Tries | None = None
     ) -> Json:
-        """Repeat a request until it has an answer, after ``admit``."""
+        """Resend a request until it succeeds, fails permanently or times out. Call ``admit`` first."""
         content = json.dumps(body).encode() if body is not None else None
         status, backoff, last, token = self._status, Backoff(runtime, deadline), None, object()
         try:
@@ -110,15 +116,15 @@ class Cluster:
             self._unanswered.discard(token)
 
     async def report(self, runtime: Runtime, id: str, report: Json) -> None:
-        """Tell of a rollback, with one try of at most 1 s whose result is ignored."""
+        """Report a rollback on a best-effort basis: send it once, wait at most 1 s, and ignore errors."""
         content = json.dumps({"report": report}).encode()
         if status := self._status:
             with suppress(TryError):
                 await runtime.block(functools.partial(status.send, f"/{id}:report", content, 1))
 
     def _try(self, status: Status, path: str, content: bytes | None, timeout: float) -> Json:
-        """Send one try, and wait until it has ended or is better sent to another node."""
-        process = os.getpid()  # the detector has a lock: see _find
+        """Send the request once, and wait until it completes or the failure detector abandons it."""
+        process = os.getpid()  # the detector contains a lock, so it cannot be shared across a fork (see _find)
         detector = self._detectors.get(process) or self._detectors.setdefault(process, FailureDetector(self.nodes))
         return detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
 
@@ -127,9 +133,9 @@ class Cluster:
         return status if status and status.asked > max(self._doubted, time.monotonic() - 10) else None
 
     def _find(self, deadline: float) -> Status:
-        """Search for a node, or take the result of the search that is under way."""
-        # A lock from before a fork may be held by a thread that is gone. One from before gevent has patched the worker
-        # would block all its greenlets.
+        """Search for a usable node, or share the result of a search that is already in progress."""
+        # Create the lock lazily in each process. A lock inherited across a fork may be held by a thread that no longer
+        # exists, and a lock created before gevent patched the worker would block all its greenlets.
         search = self._search_locks.setdefault(os.getpid(), threading.Lock())
 
         arrived = time.monotonic()
@@ -150,14 +156,14 @@ class Cluster:
             search.release()
 
     def _ask(self, deadline: float) -> Status:
-        """Ask all nodes at once. Prefer the leader, and any other node to the one that has just failed."""
+        """Query all nodes in parallel. Prefer the leader, and use the node that just failed only as a last resort."""
         failed, timeout = self._failed, min(STATUS_TIMEOUT, max(0.001, deadline - time.monotonic()))
         questions = {in_background(functools.partial(node.status, timeout)) for node in self.nodes}
 
         found: Status | None = None
         errors = []
         while questions and not (found and found.body.get("ready") and found.node is not failed):
-            # Once there is a node to use, one that hangs must not delay every run.
+            # Once a usable node is known, wait only briefly, so that a hung node does not delay every run.
             answered, questions = futures.wait(questions, 0.1 if found else None, futures.FIRST_COMPLETED)
             if not answered:
                 break

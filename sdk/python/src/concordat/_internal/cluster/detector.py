@@ -1,7 +1,8 @@
-"""Following a failover, as docs/design/libraries/cluster.md describes it.
+"""Detects a failover while requests to the cluster are in flight. See docs/design/libraries/cluster.md.
 
-A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep its
-locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. So slow tries ask the nodes.
+A machine that dies does not close its connections. A request to it would wait for the full timeout, while the run holds
+its locks. Slowness alone does not prove a failure, however, because a Submit may be waiting for a participant's vote.
+The detector therefore probes all nodes while a request is slow.
 """
 
 from __future__ import annotations
@@ -17,23 +18,25 @@ from typing import Any
 
 from .nodes import Json, Node, Status, TryError, in_background
 
-_SLOW_AFTER = 0.5  # seconds, after which the detector watches a try
-_INTERVAL = 0.1  # seconds between two probes to a URL
-_SILENT_AFTER = 10  # probes in a row without a response
+_SLOW_AFTER = 0.5  # seconds before the detector starts to monitor a request
+_INTERVAL = 0.1  # seconds between probes of the same URL
+_SILENT_AFTER = 10  # consecutive unanswered probes before a node counts as silent
 
 
 class FailureDetector:
-    """Asks the nodes for their Status on behalf of all slow tries of a client. It runs while there are any."""
+    """Polls every node's Status for as long as any of the client's requests is slow."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self._nodes = nodes
         self._mutex = threading.Lock()
-        self._waiting: dict[Future[str], Status] = {}  # each future gets the reason to give its try up
-        self._unanswered: Counter[Node] = Counter()  # the probes to each URL since its last response
+        # The slow requests, with the Status that each was sent with. Completing a future abandons its request, and the
+        # future's result is the reason.
+        self._waiting: dict[Future[str], Status] = {}
+        self._unanswered: Counter[Node] = Counter()  # probes sent to each URL since its last response
         self._running = False
 
     def wait(self, status: Status, response: Future[Json]) -> Json:
-        """Return the response to a try that was sent with that Status, or raise TryError."""
+        """Wait for the response to a request sent with ``status``. Raise TryError if it fails or is abandoned."""
         if futures.wait([response], _SLOW_AFTER).done:
             return response.result()
 
@@ -59,14 +62,14 @@ class FailureDetector:
 
     def _run(self) -> None:
         while self._begin_round():
-            # Earlier probes may still be open: behind a load balancer, one may hang at the dead machine while the
-            # next reaches a node that lives.
+            # Do not wait for earlier probes. Behind a load balancer, one probe may hang on the dead machine while the
+            # next reaches a live node.
             for node in self._nodes:
                 in_background(functools.partial(self._ask, node))
             time.sleep(_INTERVAL)
 
     def _begin_round(self) -> bool:
-        """Count a probe to each URL, or stop the detector and return False."""
+        """Count a new probe for each URL. If no request is waiting any more, stop the detector and return False."""
         with self._mutex:
             self._running = bool(self._waiting)
             if not self._running:
@@ -80,7 +83,7 @@ class FailureDetector:
             return True
 
     def _ask(self, node: Node) -> None:
-        """Send one probe, and give up the tries that its answer shows to be hopeless."""
+        """Probe one node, and abandon the requests that its response shows are no longer worth waiting for."""
         try:
             news = node.status()
         except TryError as error:
@@ -99,11 +102,11 @@ class FailureDetector:
 
 
 def _reason_to_give_up(old: Status, news: Status, silent: bool) -> str | None:
-    """Return None if a try that was sent with the old Status should go on waiting."""
+    """Return why a request sent with the ``old`` Status should be abandoned, or None to keep waiting."""
     if news.cluster != old.cluster:
         return None
 
-    # A node that lags names a leader of an earlier term.
+    # Compare the terms too, because a lagging node may report the leader of an earlier term.
     leader, is_later = news.body.get("leader"), int(news.body.get("term", 0)) > int(old.body.get("term", 0))
     if leader != old.body.get("leader") and is_later:
         return f"no answer, and node {leader} leads now"

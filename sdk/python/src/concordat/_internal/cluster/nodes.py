@@ -1,4 +1,4 @@
-"""The nodes of the cluster, and one try at one of them."""
+"""The HTTP transport to the individual nodes of the cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STATUS_TIMEOUT = 1.0
 
 
 class TryError(Exception):
-    """A try has failed. Its status is 0 without a response."""
+    """A single request to a node failed. ``status`` is the HTTP status, or 0 if there was no response."""
 
     def __init__(self, message: str, *, sent: bool = True, status: int = 0, details: Json | None = None) -> None:
         self.details = details or {}
@@ -44,6 +44,8 @@ class TryError(Exception):
 
 @dataclass(frozen=True)
 class Status:
+    """A node's description of the cluster. ``asked`` is the ``time.monotonic()`` value when it was requested."""
+
     node: Node
     body: Json
     asked: float
@@ -53,14 +55,14 @@ class Status:
         return f"{self.body['cluster_id']}/{self.body['timeline']}"
 
     def send(self, path: str, content: bytes | None, timeout: float) -> Json:
-        """Send one try. A node of another cluster, or of a restored one, rejects it."""
+        """Send a request once. The header makes a different cluster, or a restored copy of this one, reject it."""
         headers = {"Concordat-Cluster": self.cluster}
         return self.node.send(f"/v1/transactions{path}", content, headers | missing_trace_headers(headers), timeout)
 
 
 class Node:
     def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
-        if "?" in url:  # it may be secret, and errors name the node
+        if "?" in url:  # the query string may contain a secret, and the URL appears in error messages
             raise ValueError(f"remove the query string from the URL of the node {url.partition('?')[0]}")
         self.url = url
         self._address = urlsplit(url)
@@ -81,12 +83,13 @@ class Node:
             connection.close()
 
     def status(self, timeout: float = STATUS_TIMEOUT) -> Status:
-        """Ask for the Status. Raise TryError unless the node can take a call to a leader."""
+        """Fetch the node's Status. Raise TryError unless the node is the leader or can forward requests to one."""
         asked = time.monotonic()
         body = self.send("/v1/cluster", None, {}, timeout)
         if not body.get("leader") and not body.get("ready"):
             raise TryError(f"{self.url} knows no leader", status=503)
-        if not body.get("cluster_id"):  # it has not applied its log, and every node would reject a call without the id
+        # The node has not applied its log yet. Every node would reject a request that lacks the cluster id.
+        if not body.get("cluster_id"):
             raise TryError(f"{self.url} is still starting", status=503)
         return Status(self, body, asked)
 
@@ -123,7 +126,7 @@ class Node:
         raise TryError(f"{self.url}: {message}", status=response.status, details=(answer or {}).get("details"))
 
     def _reuse(self) -> http.client.HTTPConnection | None:
-        if self._process != os.getpid():  # after a fork, the connections are the parent's
+        if self._process != os.getpid():  # after a fork, the connections belong to the parent
             self._process, self._idle = os.getpid(), []
         while True:
             try:
@@ -134,7 +137,7 @@ class Node:
                 selector.register(connection.sock, selectors.EVENT_READ)
                 if not selector.select(0):
                     return connection
-            connection.close()  # as the node has
+            connection.close()  # an idle socket is readable when the node has closed it
 
     def _connect(self, timeout: float) -> http.client.HTTPConnection:
         connection: http.client.HTTPConnection
@@ -151,7 +154,7 @@ class Node:
         return connection
 
     def _tls(self) -> ssl.SSLContext:
-        """Read the credentials again, because they are renewed."""
+        """Build a TLS context. The files are read for every connection, to pick up renewed certificates."""
         path = Path(self._credentials) if self._credentials else None
         directory = path if path and path.is_dir() else None
         context = ssl.create_default_context(cafile=self._ca or (directory / "ca.crt" if directory else path))
@@ -171,7 +174,7 @@ def _verify_role(sock: socket.socket) -> None:
 
 
 def in_background(send: Callable[[], T]) -> Future[T]:
-    """Send a request in a thread of its own, so that the caller can stop waiting. http.client cannot be interrupted."""
+    """Send a request on its own thread, so that the caller can stop waiting: http.client cannot be interrupted."""
     future: Future[T] = Future()
 
     def run() -> None:

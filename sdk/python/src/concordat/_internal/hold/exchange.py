@@ -1,4 +1,4 @@
-"""Delivers one HTTP request of a run: it is sent again until a process runs its handler (H4 and H7)."""
+"""Delivers an HTTP request within a run, resending it if it reaches the wrong replica (H4) or a busy one (H7)."""
 
 from __future__ import annotations
 
@@ -23,38 +23,41 @@ from ..wire.trace import missing_trace_headers
 R = TypeVar("R")
 
 _MAX_MISSES = 256
-_MAX_CONNECT_FAILURES = 16  # in a row, after which the whole service counts as down
+_MAX_CONNECT_FAILURES = 16  # after this many consecutive failures, the whole service is considered down
 
 
 @dataclass(frozen=True)
 class Transmission:
-    """What an adapter must send once, without following a redirect."""
+    """Describes a request that the adapter must send exactly once, without following redirects."""
 
     headers: dict[str, str]
-    """The headers to set. Set them on a copy, if the application could send its request again."""
+    """The headers to set. If the application might reuse its request object, set them on a copy."""
     timeout: float
-    """The seconds after which a response is of no use."""
+    """How long to wait for the response, in seconds."""
     ends_hold: bool = False
-    """Send OPTIONS to the same URL instead, with no body and only these headers. The call has long returned then."""
+    """If True, send an OPTIONS request to the same URL instead, with no body and only these headers.
+
+    This happens after the original call has returned to the application.
+    """
 
 
 @dataclass(frozen=True)
 class Answer(Generic[R]):
-    """The response to a Transmission, whose body is still unread."""
+    """The response to a Transmission. Its body must not have been read yet."""
 
     response: R
     status: int
     receipts: str | None
-    """The header Concordat-Receipts, with repeated ones joined by commas."""
+    """The value of the Concordat-Receipts header. Join repeated headers with commas."""
     read: Callable[[], bytes | Awaitable[bytes]]
-    """Returns the body. Like ``close``, it is called only if the application does not get the response."""
+    """Returns the body. ``read`` and ``close`` are called only for responses that the application never receives."""
     close: Callable[[], object]
 
 
 async def discard(answer: Answer[Any], read: bool = True) -> str:
-    """Close a response that the application does not get, and return the start of its body."""
+    """Close a response that will not be passed to the application, and return the beginning of its body."""
     body = b""
-    with suppress(Exception):  # the body only explains an error
+    with suppress(Exception):  # the body is needed only for error messages
         try:
             body = await resolve(answer.read()) if read else b""
         finally:
@@ -63,13 +66,20 @@ async def discard(answer: Answer[Any], read: bool = True) -> str:
 
 
 def _refusal(answer: Answer[Any]) -> ReceiptsHeader | None:
-    """A service without our key cannot sign. So anyone can send a refusal, and nothing but its reason is read."""
+    """Return the header if the service refused the transaction.
+
+    Refusals are unsigned, because the service may not have our key. Anyone could forge one, so every parameter except
+    the reason is ignored.
+    """
     header = ReceiptsHeader.parse(answer.receipts) if answer.status == 403 else None
     return ReceiptsHeader("refused", reason=header.reason) if header and header.value == "refused" else None
 
 
 def _is_outage(answer: Answer[Any]) -> bool:
-    """Return whether the service could not take part. Status 500 does not say that: many services decline with it."""
+    """Return whether the service was unavailable.
+
+    Status 500 does not count, because many services use it for ordinary business errors.
+    """
     return bool(_refusal(answer)) or answer.status in (502, 503, 504)
 
 
@@ -80,17 +90,17 @@ class UndeliverableError(Exception):
 
 @dataclass(frozen=True)
 class Exchange:
-    runtime: Runtime  # of the HTTP client, which may differ from that of the request
+    runtime: Runtime  # the HTTP client's runtime, which may differ from the request's
     method: str
     url: str
-    headers: Mapping[str, str]  # the application's
+    headers: Mapping[str, str]  # the headers set by the application
     transmit: Callable[[Transmission], Any]
     repeatable: bool
     is_connect_error: Callable[[Exception], bool] | None
 
     @property
     def target(self) -> str:
-        """The URL for error messages, without its secrets."""
+        """The URL without credentials or query string, for use in error messages."""
         return re.sub(r"(?<=//)[^/?]*@|\?.*", "", self.url)
 
     async def send_once(self, transmission: Transmission) -> Answer[Any]:
@@ -100,7 +110,10 @@ class Exchange:
     async def send(
         self, state: RunState, header: TransactionHeader, deadline: float
     ) -> tuple[Answer[Any], ReceiptsHeader | None]:
-        """Return the final answer and its header, if that is valid. The deadline is a time of time.monotonic."""
+        """Return the final response and its receipts header, which is None if missing or invalid.
+
+        The deadline is a ``time.monotonic()`` value.
+        """
         headers = {**(self.headers if header.end else {}), **missing_trace_headers(self.headers)}
         if header.tickets is not None:
             headers[RUN_HEADER] = f"{state.id}:{state.run}"
@@ -125,7 +138,7 @@ class Exchange:
                     state.unavailable = True
                 return answer, receipts
 
-            # A balancer that chooses a replica for each connection would send every try to the same one.
+            # A load balancer that picks a replica per connection would keep choosing the same one, so reconnect.
             is_stuck = misses[-3:] == [holder] * 3 or rejections >= 2
             if is_stuck:
                 headers["Connection"] = "close"
@@ -133,7 +146,7 @@ class Exchange:
     async def _send_until_connected(
         self, state: RunState, header: TransactionHeader, headers: dict[str, str], deadline: float
     ) -> tuple[Answer[Any], ReceiptsHeader | None]:
-        """Skip the dead replicas that a load balancer may choose while the run has a hold."""
+        """Send the request. In a hold, resend it if connecting fails: the balancer may have picked a dead replica."""
         patience = (time.monotonic() + deadline) / 2
         failures = 0
         while True:
@@ -170,7 +183,7 @@ class Exchange:
         await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))
 
     def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
-        """Return the failure of the run that the service reports, if any."""
+        """Return the failure reported in the service's response, if any."""
         source = f"{self.target} has answered with status {answer.status}"
         if _refusal(answer):
             return Failure(RollbackOnlyError, f"{source}, and refused the transaction")

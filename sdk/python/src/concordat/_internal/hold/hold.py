@@ -1,7 +1,7 @@
-"""A hold: the open branches of one run in one service, between the calls of that run (H3 and H6).
+"""A hold: the branches that a service keeps open between the calls of one run (H3 and H6).
 
-A branch belongs either to the hold or to the request in progress, which takes it at its first use. Each time it
-changes hands it becomes a new object, so the sessions and cursors of an earlier handler cannot reach the connection.
+Each branch is owned either by the hold or by the current request, which takes it over on first use. Every transfer
+creates a new Branch object, so that sessions and cursors left over from an earlier handler cannot reach the connection.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Abandon = Callable[[Failure], Awaitable[None]]  # rolls back the branches of a r
 
 @dataclass
 class HeldWork:
-    """The work of all steps, for the request that ends the hold."""
+    """The combined work of all calls, handed to the request that ends the hold."""
 
     schedulers: dict[Database, Scheduler] = field(default_factory=dict)
     begun_holds: list[RemoteHold] = field(default_factory=list)
@@ -39,7 +39,7 @@ class HeldWork:
 
 @dataclass
 class _Step:
-    """One execution of a call, with what must be forgotten if its response has not arrived."""
+    """One execution of a call, with the callbacks and downstream holds to discard if its response was lost."""
 
     name: str
     callbacks: list[PendingCallback]
@@ -47,7 +47,10 @@ class _Step:
 
 
 class Hold:
-    """It knows a request only by its RunState, and by the function that abandons it."""
+    """Owns a run's open branches between calls, and admits one request at a time.
+
+    To avoid depending on the request layer, a hold sees a request only as a RunState and an Abandon function.
+    """
 
     def __init__(
         self,
@@ -59,8 +62,8 @@ class Hold:
     ) -> None:
         self.first = first
         self.max_holds = max_holds
-        self.issued: set[str] = set()  # the names of all steps, also the forgotten ones
-        self.storage: dict[object, Any] = {}  # for the adapters
+        self.issued: set[str] = set()  # the names of all steps, including those that were rolled back
+        self.storage: dict[object, Any] = {}  # adapter state that must last as long as the hold
 
         self._report_rollback = report_rollback
         self._on_end = on_end
@@ -71,16 +74,20 @@ class Hold:
 
         self._queue = WaitQueue()
         self._turn = self._queue.join()
-        self._abandon: Abandon | None = abandon  # of the request in progress
+        self._abandon: Abandon | None = abandon  # aborts the current request; None between requests
         self._schedule_check()
 
     @property
     def next_step(self) -> int:
-        """The number of the call in progress, from 0."""
+        """The zero-based index of the current call."""
         return len(self._steps)
 
     async def enter(self, state: RunState, abandon: Abandon) -> bool:
-        """Wait for the request in progress. Return True if ``leave`` must follow; otherwise the request has failed."""
+        """Wait for exclusive use of the hold.
+
+        If this returns True, call ``leave`` afterwards. False means that the wait timed out, and a failure has been
+        recorded in ``state``.
+        """
         turn = self._queue.join()
         try:
             await state.runtime.until(turn, state.remaining())
@@ -97,7 +104,7 @@ class Hold:
         return True
 
     async def rewind(self, state: RunState, step: str) -> None:
-        """Roll back to the end of a step. If that fails, so does the request."""
+        """Roll back everything after the named step. If that is impossible, record a failure in ``state``."""
         names = [each.name for each in self._steps]
         if step not in names:
             state.fail(lost_hold(_ENDED if self._ended else "a repeated call has replaced the work of this ticket"))
@@ -112,20 +119,20 @@ class Hold:
             state.fail(lost_hold(_ENDED))
 
     def databases(self) -> list[Database]:
-        """Return those of the earlier calls that the request in progress has not taken."""
+        """Return the databases of the held branches that the current request has not taken over."""
         with self._mutex:
             return list(self._branches)
 
     def take(self, state: RunState, database: Database) -> Scheduler | None:
-        """Hand a branch to the request in progress. Return None if no earlier call has used that database."""
+        """Transfer a branch to the current request. Return None if no earlier call used the database."""
         with self._mutex:
             ended, scheduler = self._ended, self._branches.pop(database, None) if not self._ended else None
-        if ended:  # a new branch would not see the earlier calls
+        if ended:  # a new branch would not see the work of the earlier calls
             raise state.fail(lost_hold(_ENDED))
         return scheduler.hand_over(state, self.next_step) if scheduler else None
 
     def take_all(self, state: RunState) -> HeldWork:
-        """Give the work of all steps to the request that prepares it."""
+        """Transfer all held work to the request that will prepare it."""
         with self._mutex:
             ended, work = self._ended, self._take_work(state)
         if ended:
@@ -133,14 +140,17 @@ class Hold:
         return work
 
     def drop(self, state: RunState) -> HeldWork:
-        """Give it to the request that rolls it back, which must report its protected reads. ``end`` must follow."""
+        """Transfer all held work to the request that will roll it back.
+
+        That request must report the protected reads, and then call ``end``.
+        """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
             self._ended = True
             if was_idle:
                 return self._take_work(state)
 
-        # The branches are gone, or with a call that is cut off, so their reads stay unknown.
+        # The branches have ended, or belong to a call that is being aborted, so their reads cannot be reported.
         state.fail(lost_hold(_ENDED))
         return HeldWork()
 
@@ -167,9 +177,9 @@ class Hold:
         callbacks: list[PendingCallback],
         begun_holds: list[RemoteHold],
     ) -> str | None:
-        """Keep the work of a request, and remove its begun branches from ``schedulers``.
+        """Record a finished request as a step, moving the branches that have begun from ``schedulers`` to the hold.
 
-        Return the name of its step, or None if there is nothing to hold.
+        Return the step's name, or None if there is nothing to hold.
         """
         self._take_back(state, schedulers)
         if not (self._steps or self._branches or begun_holds or self._ended):
@@ -188,7 +198,7 @@ class Hold:
 
     def _take_back(self, state: RunState, schedulers: dict[Database, Scheduler]) -> None:
         with state.mutex:
-            if state.failure:  # its timer may be closing them
+            if state.failure:  # the request's timeout handler may be closing the branches
                 return
             for database, scheduler in list(schedulers.items()):
                 if scheduler.branch.begun:
@@ -197,10 +207,10 @@ class Hold:
                         self._branches[database] = scheduler.hand_over(state)
 
     async def forget(self, count: int) -> None:
-        """Keep that many steps, and end the holds that later ones have begun.
+        """Discard all but the first ``count`` steps, and drop the downstream holds that the discarded steps began.
 
-        While a step is left, all branches stay open with their snapshots: a service in between may have turned the
-        reads of a forgotten step into a 404, on which the caller relies.
+        As long as one step remains, all branches stay open and keep their snapshots. An intermediate service may have
+        turned a discarded step's reads into a 404, and the caller may rely on that result.
         """
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
@@ -212,7 +222,7 @@ class Hold:
         await drop_holds(self.first, [hold for step in forgotten for hold in step.begun_holds])
 
     async def leave(self, state: RunState) -> None:
-        """Let the next request in."""
+        """Admit the next request. End the hold first if the run has failed or there is nothing to hold."""
         self._abandon = None
         try:
             if state.failure or self._ended or not self._steps:
@@ -221,7 +231,7 @@ class Hold:
             self._queue.leave(self._turn)
 
     async def end(self) -> None:
-        """Roll back whatever is not prepared. This does not wait for a handler, which may be stuck."""
+        """Roll back everything that is not prepared, without waiting for a running handler, which may be stuck."""
         with self._mutex:
             self._ended = True
         self._timer.cancel()
@@ -229,14 +239,19 @@ class Hold:
         if abandon := self._abandon:
             await abandon(lost_hold(_ENDED))
         else:
-            self._on_end(self)  # a running handler keeps its thread, and comes here again through leave
+            # Release the reserved thread only if no handler is running. A running handler gets here later, through
+            # leave.
+            self._on_end(self)
         await self.forget(0)
 
     def _schedule_check(self) -> None:
         self._timer = self.first.runtime.later(min(_CHECK_INTERVAL, self.first.remaining()), self._check)
 
     async def _check(self) -> None:
-        """End the hold at its timeout, or free its places in the pools soon after an agent has ended a session."""
+        """Periodically check whether the hold has timed out or lost a connection, and end it if so.
+
+        This frees the hold's pool slots soon after an agent terminates one of its sessions.
+        """
         if self.first.remaining() <= 0:
             if abandon := self._abandon:
                 await abandon(self.first.timeout)

@@ -1,4 +1,4 @@
-"""The holds of one service in one process (H4)."""
+"""The registry of one service's holds in one process (H4)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from .relay import Relay
 
 
 class Holder:
-    """It is created at the first request of a run, because a server may fork after it has loaded the application."""
+    """Owns the holds of this process, under a random name that appears in their tickets.
+
+    It is created on the first transactional request, because a server may fork after loading the application.
+    """
 
     def __init__(self, service_name: str, ordinal: int) -> None:
         self.service_name = service_name
@@ -44,9 +47,9 @@ class Holder:
         return next((hold for hold in of_run if step in hold.issued), None)
 
     def spawn_callbacks(self, runtime: Runtime, step: Step[None]) -> Future[None]:
-        """Run a step that ends with callbacks in the background. A graceful stop waits for it."""
+        """Start a background coroutine that runs callbacks. A graceful shutdown waits for the returned future."""
         done: Future[None] = Future()
-        done.set_running_or_notify_cancel()  # those who wait cannot cancel it
+        done.set_running_or_notify_cancel()  # prevents waiters from cancelling the future
         self.open_callbacks.add(done)
         done.add_done_callback(self.open_callbacks.discard)
 
@@ -56,14 +59,14 @@ class Holder:
             finally:
                 done.set_result(None)
 
-        if self._exiting:  # the interpreter waits for no further thread
+        if self._exiting:  # the interpreter no longer waits for new threads
             drive(run())
         else:
             runtime.spawn(run())
         return done
 
     def report_rollback(self, state: RunState, callbacks: list[PendingCallback]) -> Future[None] | None:
-        """Run the callbacks of work that the service has rolled back itself, if any is for that case."""
+        """Run the rollback callbacks, if there are any, for work that the service itself has rolled back."""
         if not any(callback.on_rollback for callback in callbacks):
             return None
         return self.spawn_callbacks(state.runtime, run_callbacks(callbacks, committed=False, id=state.id))
@@ -74,12 +77,12 @@ class Holder:
             await hold.end()
 
     def _exit(self, process: int) -> None:
-        """WSGI has no event for a graceful stop."""
+        """End the holds at interpreter exit, because WSGI has no shutdown event."""
         if process != os.getpid():  # a child must not touch its parent's connections
             return
 
         self._exiting = True
         self.relay.close()
         for hold in list(self._holds):
-            if isinstance(hold.first.runtime, Threads):  # an event loop is closed by now
+            if isinstance(hold.first.runtime, Threads):  # any event loop has already been closed
                 drive(hold.end())

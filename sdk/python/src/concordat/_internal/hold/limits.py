@@ -1,4 +1,4 @@
-"""Holds must leave threads and connections for other requests (H7)."""
+"""Limits holds, so that threads and connections remain available for other requests (H7)."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
 
 
 class ThreadBudget:
-    """Keeps one of the server's threads free.
+    """Admission control that keeps one of the server's threads free.
 
-    If all of them waited for a row that a hold has locked, the call that would unlock it could not enter.
+    If every thread were waiting for a row locked by a hold, the call that would release the lock could never be served.
     """
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
-        self._holds: set[object] = set()  # each reserves a thread until it ends
-        self._requests: set[object] = set()  # the other requests of runs
+        self._holds: set[object] = set()  # each hold reserves a thread until it ends
+        self._requests: set[object] = set()  # transactional requests that are not part of a hold
 
     def admit_hold(self, key: object, threads: float) -> bool:
         with self._mutex:
@@ -50,14 +50,14 @@ class ThreadBudget:
 
 @functools.cache
 def budget_of(process: int) -> ThreadBudget:
-    """All services of a process share the server's threads."""
+    """Return the budget for a process id. All services in a process share the server's threads."""
     return ThreadBudget()
 
 
 def lease_for_hold(
     state: RunState, database: Database, max_holds: int | None, lease: Callable[[float], Lease], seconds: float
 ) -> Lease:
-    """Take a connection within that many seconds, once there is a place among the pool's held branches."""
+    """Wait until the pool is below its limit of held branches, and acquire a connection, all within ``seconds``."""
     deadline = time.monotonic() + seconds
     size = database.pool_size()
     if size == 1:

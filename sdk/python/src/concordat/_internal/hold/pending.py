@@ -10,15 +10,15 @@ from ..log import logger
 
 @dataclass(frozen=True)
 class PendingCallback:
-    """It waits for the outcome of a run."""
+    """A callback registered with ``after_commit`` or ``after_rollback``."""
 
     call: Callable[[], Awaitable[None]]
     on_rollback: bool
-    undone: bool = False  # a local transaction around it was rolled back, which no later commit changes
+    undone: bool = False  # an enclosing local transaction rolled back, so treat the outcome as a rollback
 
 
 async def run_callbacks(callbacks: Iterable[PendingCallback], committed: bool, id: str) -> None:
-    """Call those that fit the outcome, in order."""
+    """Run the callbacks that match the outcome, in registration order. Exceptions are logged."""
     for callback in callbacks:
         if callback.on_rollback != (callback.undone or not committed):
             continue

@@ -1,11 +1,12 @@
-"""Passes a request to the worker process that has its hold (H4).
+"""Forwards a request to the worker process that owns its hold (H4).
 
-The workers of gunicorn or uvicorn share one port, so no load balancer can choose among them. Each worker that holds
-therefore also listens on a Unix socket. Its name is a digest of the service and the address at which the request has
-arrived, followed by the holder's name. So a request for another service finds no socket, even if the names are equal.
+gunicorn and uvicorn workers share one port, so a load balancer cannot choose among them. Each worker that owns holds
+therefore also listens on a Unix socket. The socket's name is a hash of the service and the address on which the request
+arrived, followed by the holder's name. As a result, a request is never forwarded to a different service, even one with
+the same name.
 
-A connection carries one request, and then the status and headers, the parts of the body, and None. Each is a value of
-the module marshal, which is safe because only this user can open the directory.
+Each connection carries one request. The response consists of the status and headers, the body chunks, and a final None.
+All values are serialized with ``marshal``, which is safe because only the current user can access the socket directory.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ Emit = Callable[[Any], None]
 
 @dataclass(frozen=True)
 class Worker:
-    """A request in a process that may share its port with others."""
+    """What the relay needs to know about a request and the worker process that received it."""
 
-    address: object  # at which the request has arrived
+    address: object  # the local address on which the request arrived
     request: dict[str, Any]
-    serve: Callable[[dict[str, Any], bytes, Emit], None]  # runs the request of another worker, in a new thread
-    blocks: bool  # passing a request on occupies one of the server's threads
+    serve: Callable[[dict[str, Any], bytes, Emit], None]  # handles a forwarded request; called on a new thread
+    blocks: bool  # whether forwarding a request occupies one of the server's threads
 
 
 def _private_directory() -> Path:
@@ -55,7 +56,7 @@ def _private_directory() -> Path:
 
 
 def _remove_dead_sockets(directory: Path) -> None:
-    """A killed worker leaves its socket behind. A new socket may refuse only because it does not listen yet."""
+    """Remove sockets left behind by killed workers. Recent sockets are skipped, as they may not be listening yet."""
     for path in directory.iterdir():
         with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
             probe.setblocking(False)
@@ -68,7 +69,7 @@ def _remove_dead_sockets(directory: Path) -> None:
 
 class Relay:
     def __init__(self, service: object, holder: str) -> None:
-        """``service`` has the same repr in all workers."""
+        """``service`` identifies the service, and must have the same repr in all workers."""
         self._service = service
         self._holder = holder
         self._mutex = threading.Lock()
@@ -76,22 +77,22 @@ class Relay:
         self._has_warned = False
 
     def listen(self, worker: Worker, seconds: float) -> None:
-        """Let the other workers reach a new hold, which lasts at most that long."""
+        """Make a new hold, which lasts at most ``seconds``, reachable by the other workers."""
         try:
             with self._mutex:
                 path = self._path(worker, self._holder)
-                if not path.exists():  # also after a cleaner of temporary files has removed it
+                if not path.exists():  # on first use, or after a temp-file cleaner has removed the socket
                     self._open(path, worker)
 
                 expires = max(path.stat().st_mtime, time.time() + seconds)
-                os.utime(path, (expires, expires))  # for other_worker_holds
+                os.utime(path, (expires, expires))  # other_worker_holds reads the expiry from the modification time
         except OSError as error:
             if not self._has_warned:
                 logger.warning("workers cannot pass on calls, so callers will need more tries: %s", error)
             self._has_warned = True
 
     def other_worker_holds(self, worker: Worker) -> bool:
-        """Return whether this worker may need a free thread to pass on a call."""
+        """Return whether another worker may own a hold, in which case this one needs a free thread to forward calls."""
         with suppress(OSError):
             own = self._path(worker, self._holder)
             others = set(own.parent.glob(own.name.replace(self._holder, "*"))) - {own}
@@ -104,7 +105,7 @@ class Relay:
         return False
 
     def forward(self, worker: Worker, holder: str, body: bytes, seconds: float) -> Reply | None:
-        """Return the holder's whole response, or None if the holder has ended or does not answer in time."""
+        """Forward a request and return the complete response, or None if the holder has exited or times out."""
         deadline = time.monotonic() + seconds
         with suppress(OSError, EOFError), socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(seconds)
@@ -142,7 +143,7 @@ class Relay:
         if listener := self._sockets.pop(path, None):
             with listener, suppress(OSError):
                 path.unlink(missing_ok=True)
-                listener.shutdown(socket.SHUT_RDWR)  # this wakes its thread
+                listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that is blocked in accept
 
 
 def _start(*call: Any) -> None:
@@ -160,7 +161,7 @@ def _serve(connection: socket.socket, worker: Worker) -> None:
     with connection, connection.makefile("rb") as stream:
         try:
             request, body = marshal.load(stream)
-        except (OSError, EOFError):  # as with a probe of _remove_dead_sockets
+        except (OSError, EOFError):  # for example, a probe from _remove_dead_sockets
             return
 
         try:

@@ -1,4 +1,4 @@
-"""A hold in another service, as the request that began it sees it. That request must end it (H5)."""
+"""The sender's view of a hold in another service. The request that began a hold must prepare or drop it (H5)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from .exchange import Exchange, UndeliverableError, discard
 
 Keep = Callable[[list[str], Tickets], None]
 
-# A gateway needs the first call's credentials and routing headers again. But these describe only that call.
+# The request that ends a hold reuses the first call's headers, because a gateway needs the same credentials and routing
+# information. These headers apply only to the original call, and are left out.
 _OF_ONE_CALL = re.compile(
     r"content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*"
     r"|x-(http-)?method(-override)?|trace(parent|state)|concordat-.*",
@@ -33,13 +34,13 @@ class RemoteHold:
         self._exchange = replace(exchange, method="OPTIONS", headers=headers)
 
     async def prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> None:
-        """Exchange the ticket for receipts, which go to ``keep``, or record a failure."""
+        """Ask the service to prepare its hold. Pass the resulting receipts to ``keep``, or record a failure."""
         try:
             failure = await state.runtime.delegate(self._exchange.runtime, self._prepare(state, tickets, keep))
         except UndeliverableError as error:
             failure = error.failure
         except Exception as error:
-            # Only its type, and not as the cause: the message of requests has the URL with its query string.
+            # Report only the exception's type, and do not chain it: ``requests`` puts the query string in its messages.
             problem = f"{self._exchange.target} has not answered the request to prepare: {type(error).__name__}"
             failure = lost_hold(problem)
 
@@ -75,7 +76,11 @@ class RemoteHold:
         return Failure(RollbackOnlyError, f"the request to prepare has not reached the library ({problem}): {advice}")
 
     async def drop(self, state: RunState, runtime: Runtime, deadline: float) -> set[str] | None:
-        """Ask the service to roll back. Return where that has ended protected reads, or None if it has not told."""
+        """Ask the service to roll back its hold.
+
+        Return the participants in which the hold had protected reads, or None if the service did not confirm the
+        rollback.
+        """
         header = replace(state.header, tickets={self._name: self._first_ticket}, end="drop")
 
         async def send() -> set[str] | None:
@@ -89,7 +94,10 @@ class RemoteHold:
 
 
 async def drop_and_continue(state: RunState, holds: list[RemoteHold], runtime: Runtime) -> None:
-    """Drop holds whose reads the run may rely on, and remove them from the list. Stop if the run has failed."""
+    """Drop holds while the run continues, and record their protected reads, on which the run may rely.
+
+    Each hold is removed from the list. Stop early if the run fails.
+    """
     while holds and state.may_commit():
         reads = await holds.pop().drop(state, runtime, state.expires)
         if reads is None:  # a later write could lose an update unnoticed (L3)
@@ -99,8 +107,8 @@ async def drop_and_continue(state: RunState, holds: list[RemoteHold], runtime: R
 
 
 async def drop_holds(state: RunState, holds: list[RemoteHold]) -> None:
-    """Drop holds on which nothing relies, for at most 1 s in all, and empty the list."""
+    """Drop holds whose reads no longer matter, and empty the list. Spend at most 1 s in total."""
     deadline = time.monotonic() + 1
     while holds:
-        share = (deadline - time.monotonic()) / len(holds)  # one that hangs must leave time for the others
+        share = (deadline - time.monotonic()) / len(holds)  # a hung service must not use up the others' time
         await holds.pop().drop(state, state.runtime, time.monotonic() + share)

@@ -1,11 +1,15 @@
-"""Local transactions that overlap take turns on the branch's connection (L1).
+"""Schedules overlapping local transactions on a branch's single connection (L1).
 
-Two transactions on one connection do not lock each other out, and the rollback of one would undo the other. So only
-one, the *current* one, has savepoints. When another sends a statement, it depends on the current one what happens:
+Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore only
+one of them, the *current* transaction, has savepoints. For example, with two open transactions A and B:
 
-- If it has not written, it is suspended: its savepoints are released, and set again if it continues.
-- If it has written and can end meanwhile, the statement waits for that.
-- Otherwise a read runs *beside* it, and anything else fails the run.
+1. A reads, and becomes current.
+2. B updates a row. A has nothing to undo, so A is *suspended*: its savepoints are released, and will be set again if it
+   continues. B becomes current.
+3. A reads again. B needs its savepoint, so A waits for B to end. If both run on the same thread or task, or the wait
+   times out, A reads *beside* B: inside B's savepoint, where it sees the update. A write by A would fail the run.
+4. B commits, and A can become current again. If B instead rolls back after a read beside it, that was a dirty read, and
+   the run cannot commit.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from .shared_reads import SharedReads
 from .snapshot import Snapshot
 from .transaction import LEFT_OPEN, Checkout, LocalTransaction, describe_overlap, forbid_overlap
 
-_RECHECK = 0.1  # how often those who wait for a writer look for a failure of the run, in seconds
+_RECHECK = 0.1  # seconds between checks for a failed run while waiting for a writer
 
 
 def _can_run_beside(statement: Statement) -> bool:
@@ -38,11 +42,11 @@ def _can_run_beside(statement: Statement) -> bool:
 
 @dataclass
 class _History:
-    """What the local transactions of a held branch must know about those of its earlier calls."""
+    """The state that carries over from one call to the next on a held branch."""
 
     shared_reads: SharedReads = field(default_factory=SharedReads)
     snapshot: Snapshot = field(default_factory=Snapshot)
-    subtransactions: int = 0  # the transactions that have sent a write
+    subtransactions: int = 0  # the number of local transactions that have sent a write
 
 
 class Scheduler:
@@ -54,30 +58,33 @@ class Scheduler:
         self._dialect = branch.dialect
         self._history = history or _History()
 
-        self.checkouts: set[Checkout] = set()  # that the application has not closed
+        self.checkouts: set[Checkout] = set()  # the connections that the application has not closed yet
         self._settings = Settings(branch, self.checkouts)
         self.savepoints = Savepoints(branch, self._settings, self._history.shared_reads)
-        self._sending: set[LocalTransaction] = set()  # whose statement is in progress, or waits for its turn
+        self._sending: set[LocalTransaction] = set()  # transactions with a statement that is running or waiting
         self._numbers = itertools.count(1)
 
     def hand_over(self, state: RunState, step: int | None = None) -> Scheduler:
-        """Return the scheduler that continues a held branch, as in Branch.hand_over."""
+        """Return a new scheduler that takes over the held branch. See ``Branch.hand_over``."""
         return Scheduler(self.branch.hand_over(state, step), self._history)
 
     def note_exposed_driver(self) -> None:
-        """Stop sharing savepoints: a failed read would undo a lock or a setting that the library has not seen."""
+        """Stop sharing savepoints, because the application can now bypass the library.
+
+        Rolling back a failed read could otherwise undo a lock or a setting that the library never saw.
+        """
         self._history.shared_reads.is_driver_exposed = True
 
     @contextmanager
     def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
-        """Surround a statement of the application."""
+        """Wrap an application statement: wait for the connection, and run the statement in the right savepoint."""
         with self._turn(transaction, statement):
             if self.savepoints.finished or not self.branch.connected:
                 self._state.check()
             self._settings.check(transaction, self.savepoints.open)
 
             is_current = transaction is self.savepoints.current
-            if transaction.aborted and not is_current:  # its read beside a writer has failed
+            if transaction.aborted and not is_current:  # it failed while reading inside another's savepoint
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
             if not transaction.aborted:
@@ -111,7 +118,10 @@ class Scheduler:
 
     @contextmanager
     def last_turn(self, succeeded: bool = True) -> Iterator[None]:
-        """Surround the end of the request. A success waits for the transactions whose statement is in progress."""
+        """End the request's local transactions, and hold the branch's lock for the enclosed block.
+
+        If the request succeeded, first wait for any transaction that has a statement in progress.
+        """
         for transaction in self._sending.copy() if succeeded else ():
             self._await_end(transaction)
 
@@ -126,19 +136,20 @@ class Scheduler:
             yield
 
     def end_call(self, succeeded: bool) -> bool:
-        """End a call of a hold, as in Branch.end_call."""
+        """End the current call on a held branch. See ``Branch.end_call``."""
         wrote = self.branch.end_call(self.last_turn(succeeded), succeeded)
 
-        # A view's write must not be blamed on the reads of a later call. The database also remembers an undone one.
+        # This call may have written, for example through a view, and the database also remembers rolled-back writes.
+        # Neither must be blamed on the reads of a later call.
         if wrote or not succeeded:
             self._history.shared_reads.note_doubt()
         return wrote
 
-    # Taking turns.
+    # Waiting for the connection.
 
     @contextmanager
     def _turn(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
-        """Hold the branch's lock, once no writer is left to wait for."""
+        """Wait until no writer blocks the statement, and then hold the branch's lock for the enclosed block."""
         self._sending.add(transaction)
         try:
             while True:
@@ -155,6 +166,7 @@ class Scheduler:
             self._sending.discard(transaction)
 
     def _writer_to_await(self, transaction: LocalTransaction, statement: Statement) -> LocalTransaction | None:
+        """Return the transaction to wait for, if any. Suspend the current transaction if it has not written."""
         self.branch.check()
         other = self.savepoints.current
         if not other or other is transaction or not self.branch.running:
@@ -167,7 +179,7 @@ class Scheduler:
         return None if cannot_end_first or (other.overdue and _can_run_beside(statement)) else other
 
     def _await_end(self, writer: LocalTransaction) -> bool:
-        """Wait for a transaction as for a lock. Return False if it is still the current one after the lock timeout."""
+        """Wait for a writer to end. Return False if it is still the current transaction after the lock timeout."""
         deadline = time.monotonic() + self._state.connection_timeout
         while True:
             with self.branch.lock:
@@ -179,7 +191,7 @@ class Scheduler:
                 ended = writer.ended = writer.ended or Future()
             self.branch.database.wait(ended, _RECHECK)
 
-    # Before each statement.
+    # Checks and bookkeeping before each statement.
 
     def _admit(self, transaction: LocalTransaction, statement: Statement) -> None:
         branch = self.branch
@@ -187,7 +199,7 @@ class Scheduler:
         transaction.changed_rows |= "write" in statement.traits and not statement.is_locking_read
         branch.admit(transaction.changed_rows)
 
-        if not self._dialect.read_only:  # the database cannot refuse the write itself
+        if not self._dialect.read_only:  # the database cannot make a savepoint read-only, so check here
             if branch.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
                 transaction.read_only |= branch.is_read_only_by_default()
             if transaction.read_only and statement.is_dml:
@@ -211,16 +223,23 @@ class Scheduler:
                 self._state.has_many_subtransactions = True
 
     def _note_session_lock(self, checkout: Checkout) -> None:
-        """A session gets a lock that it has already, so one connection would not wait for the other."""
+        """Allow only one open checkout to use session locks.
+
+        The checkouts share a session, and session locks are reentrant, so the locks would not exclude each other.
+        """
         if any(other.took_session_lock for other in self.checkouts - {checkout}):
             raise forbid_overlap(self._state, "both take session locks, which would not exclude each other")
         checkout.took_session_lock = True
 
-    # A read beside a writer.
+    # Reading inside another transaction's savepoint.
 
     @contextmanager
     def _beside(self, writer: LocalTransaction, reader: LocalTransaction, statement: Statement) -> Iterator[None]:
-        """The writer's rollback would undo this statement too, so the database must confirm that it only reads."""
+        """Run a read inside the writer's savepoint.
+
+        The writer's rollback would undo this statement too, so the database must confirm that the statement does not
+        write.
+        """
         branch = self.branch
         hidden_write = "one has written and is still open, and the other calls a function that writes"
         writer.read_beside = True

@@ -1,6 +1,7 @@
-"""A local transaction is a savepoint of the branch. Its commit releases that, and its rollback returns to it (L1).
+"""Maps local transactions to savepoints: a commit releases the savepoint, and a rollback returns to it (L1).
 
-Only one, the *current* transaction, has savepoints. The module overlap decides which.
+Only one local transaction at a time, the *current* one, has savepoints in the database. The ``overlap`` module decides
+which transaction that is.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from .transaction import LOST_WRITES, LocalTransaction, Savepoint, forbid_overla
 
 
 class Savepoints:
-    """Those of one request in one branch."""
+    """Manages the savepoints of one request in one branch."""
 
     def __init__(self, branch: Branch, settings: Settings, shared: SharedReads) -> None:
         self._branch = branch
@@ -25,12 +26,12 @@ class Savepoints:
         self._settings = settings
         self._shared = shared
 
-        self.open: set[LocalTransaction] = set()  # that have sent a statement
+        self.open: set[LocalTransaction] = set()  # the open transactions that have sent a statement
         self.current: LocalTransaction | None = None
-        self.finished = False  # the request has had its last turn
-        self._has_first_savepoint = False  # the begin has set it, and no transaction has used it yet
+        self.finished = False  # the request has ended its local transactions; see Scheduler.last_turn
+        self._has_first_savepoint = False  # a savepoint was sent along with BEGIN, and is still unused
 
-    # What the application asks for. These take the branch's lock.
+    # Operations requested by the application. These acquire the branch's lock.
 
     def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
         with self._branch.lock:
@@ -84,15 +85,18 @@ class Savepoints:
             self._branch.check()
 
     def note_silent_rollback(self, transaction: LocalTransaction, to: Savepoint | None = None) -> None:
-        """Precede a rollback that the application takes for a commit. The rest of the run must not commit alone."""
+        """Handle a rollback that the application believes is a commit.
+
+        If it discards writes, the rest of the run must not commit without them.
+        """
         if transaction.kept_writes > (to.earlier_writes if to else 0):
-            # A request that fails anyway keeps its own error.
+            # Defer the failure, so that a request that fails anyway reports its own error.
             self._state.before_vote.append(lambda: self._state.forbid(LOST_WRITES))
 
-    # For the scheduler, which has the lock.
+    # Operations for the scheduler, which already holds the lock.
 
     def begin_branch(self, transaction: LocalTransaction) -> None:
-        """Precede a statement. Where every transaction has a savepoint, the first shares the begin's round trip."""
+        """Begin the branch if necessary. If every statement needs a savepoint, send the first one along with BEGIN."""
         sets_savepoint = not self._branch.is_open and self._dialect.error_aborts_transaction
         then = ["SAVEPOINT concordat_0"] if sets_savepoint else []
         self._branch.begin(transaction.isolation, single_statement=not transaction.scope, then=then)
@@ -109,10 +113,10 @@ class Savepoints:
 
     @contextmanager
     def inside(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
-        """Make a transaction the current one, and surround its statement."""
+        """Make a transaction current, and run the enclosed statement inside its savepoint."""
         transaction.wrote |= "write" in statement.traits
         if transaction is not self.current:
-            # A read-only savepoint would pass that on to the next read.
+            # A read-only savepoint cannot be shared, because the next read would inherit its read-only mode.
             is_alone = not transaction.scope and not transaction.read_only
             transaction.shares_savepoint = is_alone and statement.is_plain_read and self._branch.shares_reads
             self._resume(transaction)
@@ -127,7 +131,7 @@ class Savepoints:
             with self._branch.executing(statement):
                 yield
         except Exception:
-            transaction.wrote = True  # the database cannot be asked now
+            transaction.wrote = True  # assume a write, because the database cannot be queried after an error
             transaction.aborted = self._dialect.error_aborts_transaction
             raise
 
@@ -139,7 +143,7 @@ class Savepoints:
                 self._settings.note_session_change(transaction.checkout)
 
     def _needs_savepoint(self, transaction: LocalTransaction) -> bool:
-        """A single statement needs one only if its failure would abort the whole branch."""
+        """Return whether to set a savepoint. An autocommit statement needs one only if errors abort the branch."""
         return self._dialect.error_aborts_transaction or transaction.scope is not None
 
     def _resume(self, transaction: LocalTransaction) -> None:
@@ -173,7 +177,7 @@ class Savepoints:
         self.open.discard(transaction)
         try:
             if not self.has_savepoints(transaction):
-                return  # it is suspended, or the whole branch is rolled back
+                return  # the transaction is suspended, or the whole branch is being rolled back
             if commit and not transaction.aborted:
                 self._commit(transaction)
             else:
@@ -208,8 +212,10 @@ class Savepoints:
 
     def _roll_back(self, transaction: LocalTransaction) -> None:
         if transaction.scope and transaction.scope.has_branches:
-            with suppress(Exception):  # the branch is then broken
-                self.has_written(transaction)  # closing a session that only read does not affect its calls
+            with suppress(Exception):  # an error here has already marked the branch as broken
+                # Update ``transaction.wrote`` while that is still possible. Closing a session that only read does not
+                # invalidate the calls made inside it.
+                self.has_written(transaction)
 
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
         self._branch.rolled_back_locking_read |= only_locked
@@ -220,13 +226,13 @@ class Savepoints:
 
     def _undo(self, transaction: LocalTransaction, depth: int) -> None:
         if transaction.read_beside:
-            # A request that fails anyway keeps its own error.
+            # Defer the failure, so that a request that fails anyway reports its own error.
             self._state.before_vote.append(
                 lambda: forbid_overlap(self._state, "one was rolled back after another could read its writes")
             )
 
         self._branch.defer(f"ROLLBACK TO SAVEPOINT concordat_{depth}")
-        with suppress(Exception):  # the branch is then broken, which rolls back too
+        with suppress(Exception):  # an error marks the branch as broken, so all of it will be rolled back
             self._branch.flush()
 
     def _close_savepoints(self, transaction: LocalTransaction, index: int, rolled_back: bool) -> None:

@@ -1,4 +1,4 @@
-"""Which local transactions are open around a call or a callback."""
+"""Tracks which local transactions enclose an outgoing call or the registration of a callback."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ entered_scopes: ContextVar[tuple[Scope, ...]] = ContextVar("concordat_scopes", d
 
 
 class Scope:
-    """The extent of a local transaction or savepoint. If it rolls back, the calls made inside it must not commit."""
+    """The lifetime of a local transaction or savepoint. If it rolls back, calls made inside it must not commit."""
 
     def __init__(self, open_scopes: set[Scope]) -> None:
-        """It is one of the request's ``open_scopes`` until ``close``."""
+        """Open and enter the scope. It stays in the request's ``open_scopes`` until ``close`` is called."""
         self._open_scopes = open_scopes
         self.rolled_back = False
-        self.has_branches = False  # a call has returned receipts, or a payload was added
+        self.has_branches = False  # inside this scope, a call returned receipts or a payload was added
         open_scopes.add(self)
         self.enter()
 
     def enter(self) -> None:
-        """Note that this thread or task, and those that it starts, work inside the scope."""
+        """Record that the current thread or task, and any that inherit its context, run inside this scope."""
         entered = entered_scopes.get()
         if self not in entered:
             entered_scopes.set((*self._open_scopes.intersection(entered), self))

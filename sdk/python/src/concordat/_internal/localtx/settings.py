@@ -1,8 +1,8 @@
-"""Ends the settings of a local transaction with it, and keeps those of one checkout from another.
+"""Prevents database settings from leaking between local transactions, or between checkouts.
 
-PostgreSQL keeps a SET LOCAL when its savepoint is released, so the next transaction would inherit it. The routines also
-compare the settings that the database lists, to find what functions have changed. A branch that has neither reason
-does not call them: see ``Branch.tracks_settings``.
+PostgreSQL keeps a SET LOCAL in effect after its savepoint is released, so the next local transaction would inherit it.
+Stored routines restore such settings. They also check the settings that an administrator has listed, to detect changes
+made by stored functions. A branch that needs neither skips the routines; see ``Branch.tracks_settings``.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from .transaction import Checkout, LocalTransaction, forbid_overlap
 
 
 class Settings:
-    """Those of a branch's session, during one request."""
+    """Tracks changes to the settings of a branch's session during one request."""
 
     def __init__(self, branch: Branch, checkouts: set[Checkout]) -> None:
         self._branch = branch
         self._state = branch.state
         self._checkouts = checkouts
-        self._unknown_settings = False  # a committed transaction has left one behind
+        self._unknown_settings = False  # a committed transaction left a setting that cannot be restored
 
     def check(self, transaction: LocalTransaction, open_transactions: set[LocalTransaction]) -> None:
-        """Fail the run if a transaction would get a setting that is not its own."""
+        """Fail the run if the transaction would inherit a setting from another transaction or checkout."""
         own = transaction.checkout
         if own.disturbed or any(other.changed_session for other in self._checkouts - {own}):
             raise forbid_overlap(
@@ -52,18 +52,19 @@ class Settings:
             savepoint.changed_settings = True
 
         transaction.saved_settings |= bool(local)
-        if local or self._branch.step is not None:  # a change for the session is undone only if another call follows
+        # Session-level changes need saving only in a hold, where they are undone before the next call.
+        if local or self._branch.step is not None:
             self._branch.save_settings(statement)
 
     def restore(self, transaction: LocalTransaction) -> None:
-        """Follow the release of a committed transaction's savepoint."""
+        """Restore the settings after a committed transaction's savepoint has been released."""
         self._branch.restore_settings()
         self._unknown_settings |= transaction.unknown_settings
 
     def suspend(self, transaction: LocalTransaction) -> None:
         if transaction.scope:
             transaction.suspended_settings = self._branch.suspend_settings()
-        else:  # it will not continue, but it is compared too
+        else:  # an autocommit statement never resumes, but its settings must still be checked
             self._branch.hide_settings()
 
         for savepoint in transaction.savepoints:
@@ -73,7 +74,11 @@ class Settings:
         self._branch.resume_settings(transaction.suspended_settings)
 
     def session_values(self, statement: Statement) -> object:
-        """Return the settings that a statement sets, if another checkout cares: the same value disturbs nobody."""
+        """Return the current values of the settings that a statement assigns, if another checkout is open.
+
+        Comparing them before and after the statement shows whether it really changed anything. Return None if they are
+        unknown or not needed.
+        """
         if len(self._checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
             return None
         with self._branch.fragile():

@@ -1,8 +1,9 @@
-"""In PostgreSQL, plain reads outside a local transaction share one savepoint until the branch's first write.
+"""Lets consecutive autocommit reads share one PostgreSQL savepoint, until the branch first writes.
 
-A savepoint costs a round trip. But a read may write after all, as through a view, and if a later read then fails, the
-rollback undoes a write that the application believes committed. Only the database can rule that out, and only in a
-branch that has not written otherwise.
+A savepoint for every read would cost an extra round trip each. Sharing carries a risk, however: a plain read can still
+write, for example through a view. If a later read fails, rolling back the shared savepoint undoes a write that the
+application believes is committed. Only the database can rule that out, and only while the branch has made no other
+writes.
 """
 
 from __future__ import annotations
@@ -17,28 +18,29 @@ from ..branch.statement import Statement
 class Written(enum.Enum):
     """Whether a branch has written, in any of its calls."""
 
-    NO = enum.auto()  # unless a plain read outside a local transaction has
+    NO = enum.auto()  # except possibly through a plain read outside a local transaction
     UNKNOWN = enum.auto()
     YES = enum.auto()
 
 
 class SharedReads:
-    """The savepoint concordat_0 while it stays open after a plain read. One object serves all calls of a branch."""
+    """Keeps the savepoint concordat_0 open between plain reads. One instance serves all calls on a branch."""
 
     def __init__(self) -> None:
         self._written = Written.NO
-        self._reads = 0  # that have succeeded in the open savepoint; 0 if none is open
+        self._reads = 0  # the number of successful reads in the open savepoint; 0 if none is open
         self.is_driver_exposed = False  # the application may send statements that the library does not see
 
     def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
         """Record whether a statement has written or may have, because sharing ends with the first write."""
         if "write" in statement.traits:
             self._written = Written.YES
-        elif in_local_transaction or not statement.is_plain_read:  # a read that writes is advised to run there
+        elif in_local_transaction or not statement.is_plain_read:
+            # The error in check_rollback tells users to move a read that writes into a local transaction.
             self.note_doubt()
 
     def note_doubt(self) -> None:
-        """Note a statement that may have written: one that has failed, or that may call a function."""
+        """Record that the branch may have written, because a statement failed or may have called a function."""
         if self._written is Written.NO:
             self._written = Written.UNKNOWN
 
@@ -64,7 +66,7 @@ class SharedReads:
         branch.defer("RELEASE SAVEPOINT concordat_0")
         if reads == 1:
             branch.restore_settings()
-        else:  # the later reads would have inherited a changed setting, so it is too late to restore one
+        else:  # the later reads would already have inherited a changed setting, so check instead of restoring
             branch.end_shared_reads()
 
     def check_rollback(self, branch: Branch) -> None:
@@ -73,7 +75,7 @@ class SharedReads:
         if not earlier_reads or not branch.running:
             return
 
-        with suppress(Exception):  # the branch is then broken, and cannot commit
+        with suppress(Exception):  # an error marks the branch as broken, so it cannot commit
             self._ask(branch)
         if self._written is Written.YES:
             raise branch.state.forbid(

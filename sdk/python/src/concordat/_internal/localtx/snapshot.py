@@ -1,4 +1,4 @@
-"""In MariaDB and MySQL, a local transaction must not inherit the snapshot of an earlier one unawares."""
+"""Prevents a local transaction in MariaDB or MySQL from silently inheriting an earlier transaction's snapshot."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from .transaction import LocalTransaction
 
 
 class Snapshot:
-    """That of a branch, over all its calls."""
+    """Tracks which local transaction established a branch's snapshot, across all calls."""
 
     def __init__(self) -> None:
-        self._first_reader: LocalTransaction | None = None  # whose statement may have fixed it
+        self._first_reader: LocalTransaction | None = None  # the transaction that may have taken the snapshot
         self._known_level: Isolation | None = None
 
     def check(self, branch: Branch, transaction: LocalTransaction, statement: Statement) -> None:
-        """At REPEATABLE READ, the default, the first plain read fixes the snapshot of the whole branch.
+        """Fail the run if the transaction would read from an older transaction's snapshot.
 
-        But a transaction that locks a row and then reads relies on a snapshot from after that lock. Nothing shows
-        whether it does, so the application must declare a level.
+        At REPEATABLE READ, which is the default, the first non-locking read fixes the snapshot for the whole branch.
+        However, a transaction that locks a row and then reads expects a snapshot taken after the lock. The library
+        cannot tell whether the code relies on that, so the application must declare an isolation level.
         """
         only_sets = "write" not in statement.traits and statement.outline.startswith(("set ", "use "))
         if only_sets or not branch.keeps_first_snapshot:

@@ -1,4 +1,4 @@
-"""What the library remembers about the application's connections and transactions."""
+"""The state that the library keeps for each of the application's connections, transactions and savepoints."""
 
 from __future__ import annotations
 
@@ -24,56 +24,63 @@ LOST_WRITES: Final = (
 
 @dataclass(eq=False)
 class Checkout:
-    """A connection that the application believes it has for itself. All of a request share one session."""
+    """A connection as the application sees it. In reality, a request's checkouts from one pool share a session."""
 
     changed_session: bool = False
-    disturbed: bool = False  # another has changed the session
+    disturbed: bool = False  # another checkout changed the session while this one was open
     took_session_lock: bool = False
 
 
 @dataclass
 class Savepoint:
+    """A savepoint that the application set inside a local transaction."""
+
     name: str
     scope: Scope
-    earlier_writes: int  # of its transaction, which a rollback to it keeps
+    earlier_writes: int  # the transaction's kept_writes when the savepoint was set
     changed_settings: bool = False
-    lost_settings: bool = False  # it was set again after those changes, so a rollback would keep them
+    # The transaction was suspended after changing settings here. The savepoint is recreated after those changes, so
+    # rolling back to it would not undo them.
+    lost_settings: bool = False
 
 
 @dataclass(eq=False)
 class LocalTransaction:
-    """Its own savepoint is concordat_0, and the application's nth is concordat_n."""
+    """A transaction begun by the application, or a single statement in autocommit mode.
+
+    In the database, the transaction is the savepoint concordat_0, and its nth nested savepoint is concordat_n.
+    """
 
     checkout: Checkout
-    scope: Scope | None  # None for a single statement that commits by itself
+    scope: Scope | None  # None for an autocommit statement
     isolation: Isolation | None = None
     read_only: bool = False
-    read_write: bool = False  # it has asked for that, whatever the session's default
+    read_write: bool = False  # READ WRITE was requested explicitly, overriding the session's default
     savepoints: list[Savepoint] = field(default_factory=list)
 
-    wrote: bool = False  # if not, only the database knows
-    counters: object = None  # for that question
-    sent_write: bool = False  # a statement has looked like a write
-    shares_savepoint: bool = False  # it is a plain read, which leaves its savepoint open for the next
+    wrote: bool = False  # known or assumed to have written; if False, the database must be asked
+    counters: object = None  # the baseline to pass to Branch.has_written
+    sent_write: bool = False  # one of its statements looked like a write
+    shares_savepoint: bool = False  # this is a plain read, which leaves its savepoint open for the next read
     aborted: bool = False  # the database refuses statements until a rollback
 
-    # The numbers of statements in the branch; 0 is none.
+    # Sequence numbers of statements within the branch, or 0 if there has been no such statement.
     first_read: int = 0
     last_statement: int = 0
-    stale: bool = False  # another has written since its first read
-    read_beside: bool = False  # another has seen its uncommitted writes
+    stale: bool = False  # another transaction has written since this one first read
+    read_beside: bool = False  # another transaction may have read this one's uncommitted writes
 
-    locked_rows: bool = False  # with a SELECT
-    changed_rows: bool = False  # another kind of statement has looked like a write
-    kept_writes: int = 0  # such statements that have succeeded, and are not rolled back
+    locked_rows: bool = False  # it sent a locking read, such as SELECT FOR UPDATE
+    changed_rows: bool = False  # it sent a statement that looks like a write, other than a locking read
+    kept_writes: int = 0  # how many such writes succeeded and have not been rolled back
 
-    worker: object = None  # the thread or task of its last statement
-    overdue: bool = False  # another has waited for it for the whole lock timeout
-    ended: Future[None] | None = None  # set by those who wait for it
+    worker: object = None  # the thread or task that sent its last statement
+    overdue: bool = False  # another transaction timed out waiting for this one
+    ended: Future[None] | None = None  # created by the first waiter, and completed when the transaction ends
 
     saved_settings: bool = False
     suspended_settings: str = ""
-    unknown_settings: bool = False  # it has changed one that cannot be restored
+    unknown_settings: bool = False  # it changed a setting that cannot be restored
 
 
 def describe_overlap(problem: str) -> str:

@@ -1,1 +1,1 @@
-"""The work of one handler: whether it joins a run, its branches, calls and callbacks, and whether it may commit."""
+"""Manages one request: whether it joins a run, its branches, calls and callbacks, and whether it may commit."""

@@ -1,7 +1,8 @@
-"""What holding needs to know about the server: its threads, and how its workers can pass on a request.
+"""Describes the server to the hold machinery: its thread count, and how its workers can forward a request.
 
-WSGI does not tell the number of threads, so the application declares it. Neither WSGI nor ASGI tells which middleware
-has run, so the call stack decides whether a request may be passed on. If it may not, its sender tries again.
+WSGI does not expose the number of threads, so the application must declare it. Neither WSGI nor ASGI reveals which
+middleware has already run, so the call stack is inspected to decide whether forwarding is safe. If it is not, the
+sender resends the request until it reaches the right worker.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from typing import Any
 from ..hold.relay import Emit, Worker
 from ..runtime import Asyncio, wait_for
 
-# A passed request skips what surrounds our middleware. These packages keep no tenant or user there.
+# A forwarded request bypasses any middleware that surrounds ours. That is safe for these packages, because they do not
+# set a tenant or user at that point.
 _NEUTRAL_PACKAGES = {
     *("concordat", "asgiref", "django", "fastapi", "flask", "starlette", "werkzeug"),
     *("ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "whitenoise"),
@@ -36,7 +38,7 @@ _HIDDEN = "concordat.transaction"
 def hide_header(request: MutableMapping[str, Any]) -> None:
     """Remove the transaction header from a WSGI environ or an ASGI scope, before the application sees it.
 
-    If a handler passed it on with the other headers, the next service would prepare work that nobody commits.
+    If a handler forwarded it along with the other headers, the next service would prepare work that is never committed.
     """
     if "HTTP_CONCORDAT_TRANSACTION" in request:
         request[_HIDDEN] = request.pop("HTTP_CONCORDAT_TRANSACTION")
@@ -48,35 +50,44 @@ def hide_header(request: MutableMapping[str, Any]) -> None:
 
 
 def _hidden_header(request: Mapping[str, Any]) -> dict[str, str]:
-    """A second middleware must still find the header. It would otherwise run the handler outside the transaction."""
+    """Recover a hidden header. Without it, a second middleware would run the handler outside the transaction."""
     return {"concordat-transaction": request[_HIDDEN]} if _HIDDEN in request else {}
 
 
 @dataclass
 class Arrival:
-    """How a request with a transaction header has arrived. ``from_wsgi`` and ``from_asgi`` find that out."""
+    """Describes an incoming request that carries a transaction header.
+
+    Create it with ``from_wsgi`` or ``from_asgi``.
+    """
 
     headers: Mapping[str, str]
-    """All its headers, with names in lower case, and repeated ones joined by commas."""
+    """All request headers, with lowercase names. Repeated headers are joined with commas."""
     read_body: Callable[[], bytes | Awaitable[bytes]] = bytes
     """Returns the whole body. It is called only if the handler will not run."""
     threads: float | None = None
-    """How many handlers this process can run at a time, which may be math.inf. If unknown, the service cannot hold."""
+    """How many handlers this process can run concurrently, or math.inf for no limit.
+
+    If this is None, the service can hold only if its ``threads`` option is set.
+    """
     service_name: str = ""
     """The framework's name for the application, if it has one."""
     obstacle: str = ""
-    """Why this setup cannot hold, with the setting to change."""
+    """If this configuration cannot support holds, an explanation that names the setting to change."""
     _worker: Worker | None = field(default=None, init=False)
 
     @staticmethod
     def has_header(request: Mapping[str, Any]) -> bool:
-        """Return whether a WSGI environ or an ASGI scope has a transaction header, also after ``hide_header``."""
+        """Return whether a WSGI environ or an ASGI scope has a transaction header, even after ``hide_header``."""
         in_scope = any(name == b"concordat-transaction" for name, _ in request.get("headers", ()))
         return in_scope or "HTTP_CONCORDAT_TRANSACTION" in request or _HIDDEN in request
 
     @classmethod
     def from_wsgi(cls, environ: dict[str, Any], app: Callable[..., Any]) -> Arrival:
-        """Describe a WSGI request. ``app``, which includes the middleware, serves the requests of other workers."""
+        """Describe a WSGI request.
+
+        ``app`` handles requests forwarded by other workers, and must include the middleware.
+        """
         headers = {key[5:].lower().replace("_", "-"): value for key, value in environ.items() if key[:5] == "HTTP_"}
         arrival = cls(_hidden_header(environ) | headers, functools.partial(_read_wsgi, environ))
         if _PASSED in environ:
@@ -85,7 +96,7 @@ class Arrival:
         arrival.threads = None if environ.get("wsgi.multithread") else 1
         if environ.get("wsgi.multiprocess") and _is_outermost():
             address = environ.get("SERVER_NAME"), environ.get("SERVER_PORT")
-            if connection := environ.get("gunicorn.socket"):  # on a Unix socket, those two come from the client
+            if connection := environ.get("gunicorn.socket"):  # on a Unix socket, the client controls those two values
                 address = connection.getsockname()
             request = {key: value for key, value in environ.items() if type(value) in (str, bool, int)}
             serve = functools.partial(_serve_wsgi, app)
@@ -100,7 +111,11 @@ class Arrival:
         app: Callable[..., Any],
         loop: asyncio.AbstractEventLoop,
     ) -> Arrival:
-        """Like ``from_wsgi``, with the server's loop. Set ``threads`` if the framework limits its sync handlers."""
+        """Describe an ASGI request.
+
+        ``app`` is as in ``from_wsgi``, and ``loop`` is the server's event loop. Set ``threads`` on the result if the
+        framework runs sync handlers in a bounded thread pool.
+        """
         values: dict[str, list[str]] = {}
         for name, value in scope["headers"]:
             values.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
@@ -116,7 +131,7 @@ class Arrival:
 
 
 def _calling_packages() -> Iterator[str]:
-    """Yield the package of each frame of this thread or task, the innermost first."""
+    """Yield the top-level package of each frame on the call stack, innermost first."""
     frame = inspect.currentframe()
     while frame:
         yield frame.f_globals.get("__name__", "").partition(".")[0]
@@ -149,7 +164,7 @@ def _serve_wsgi(app: Callable[..., Any], request: dict[str, Any], body: bytes, e
     try:
         response = app({**request, **streams, "wsgi.version": (1, 0), _PASSED: True}, start_response)
     except Exception:
-        if not started:  # do what a server does
+        if not started:  # respond with an error, as a WSGI server would
             start_response("500", [])
             emit(None)
         raise
@@ -164,7 +179,7 @@ def _serve_wsgi(app: Callable[..., Any], request: dict[str, Any], body: bytes, e
 
 
 def _plain(text: str) -> str:
-    """marshal refuses subclasses of str, such as Django's SafeString."""
+    """Convert to a plain str, because marshal rejects subclasses such as Django's SafeString."""
     return text.encode().decode()
 
 

@@ -1,4 +1,4 @@
-"""The part of an outgoing call that does not depend on an HTTP client."""
+"""The logic of an outgoing call that is common to all HTTP clients."""
 
 from __future__ import annotations
 
@@ -32,31 +32,34 @@ _current: ContextVar[OutgoingCall | None] = ContextVar("concordat_call", default
 
 
 def register_client() -> None:
-    """Tell the library that the application has wrapped an HTTP client. An adapter calls it when it wraps one.
+    """Tell the library that the application has wrapped an HTTP client. Call this from your adapter.
 
-    A service that has wrapped neither a database nor a client fails the requests that should write.
+    If a service has wrapped neither a database nor a client, the library assumes that it is misconfigured, and fails
+    transactional requests that are expected to write.
     """
     has_wrapped.set()
 
 
 @dataclass
 class _Work:
-    """What the services of a call have done. It counts only if the application sees the call succeed."""
+    """The work that services report for one call. It is committed only if the application sees the call succeed."""
 
     receipts: list[str] = field(default_factory=list)
     tickets: Tickets = field(default_factory=dict)
-    holds: list[RemoteHold] = field(default_factory=list)  # that the call has begun
+    holds: list[RemoteHold] = field(default_factory=list)  # the holds that this call began
     wrote: bool = False
 
 
 class OutgoingCall:
-    """One call of the application in the active transaction, with all its redirects::
+    """An HTTP call that the application makes in the active transaction, including any redirects.
+
+    Use it as a context manager::
 
         with OutgoingCall() as call:
             response = call.send(method, url, headers, transmit, repeatable=True)
 
-    Pass each redirect to ``send`` too, and let the client's exceptions leave the block. The constructor raises
-    NoTransactionError outside a transaction. Like all of ``concordat.adapters``, this class is unstable.
+    Call ``send`` again for each redirect, and let the client's exceptions propagate out of the block. The constructor
+    raises NoTransactionError outside a transaction. Like all of ``concordat.adapters``, this class is unstable.
     """
 
     def __init__(self) -> None:
@@ -66,8 +69,8 @@ class OutgoingCall:
         self._redirected_by: str | None = None
         self._kept_writes = False
 
-        # A session may pass between threads and tasks, as that of a FastAPI dependency does. So the call counts as
-        # inside every local transaction that is open.
+        # Treat the call as being inside every open local transaction of the request, because a session can move between
+        # threads and tasks, as it does in a FastAPI dependency.
         self._scopes = list(self._request.open_scopes)
 
     def __enter__(self) -> OutgoingCall:
@@ -88,7 +91,7 @@ class OutgoingCall:
 
     @contextmanager
     def reading_body(self) -> Iterator[None]:
-        """Surround each read of a streamed response, which the application makes after the call's block.
+        """Wrap each read of a streamed response that happens after the call's ``with`` block has ended.
 
         If the read raises an exception and the service has written, the transaction can no longer commit.
         """
@@ -101,7 +104,10 @@ class OutgoingCall:
             raise
 
     def _note_error(self, kind: type[BaseException]) -> None:
-        """The application takes the call as not done. It may go on without the write, or repeat it."""
+        """Fail the run if the call raised after its writes were accepted.
+
+        The application believes that the call failed, and might repeat the write or continue as if it had not happened.
+        """
         if self._kept_writes:
             self._request.state.forbid(
                 f"a service has written and answered with a success, but the call then raised {kind.__name__}, perhaps "
@@ -110,13 +116,16 @@ class OutgoingCall:
 
     @staticmethod
     def current() -> OutgoingCall | None:
-        """Return the call whose block this code is in, for a client that sends in a lower layer than it redirects."""
+        """Return the call whose ``with`` block encloses the running code, or None.
+
+        This is useful if the client follows redirects in one layer and sends requests in a lower one.
+        """
         call = _current.get()
         return call if call and call._request is current() else None
 
     @property
     def holding(self) -> bool:
-        """Whether the transaction has the option hold. The adapter must then keep the request's body in memory."""
+        """Whether the transaction uses holds. If so, the adapter must buffer the request body in order to resend it."""
         return self._request.tickets is not None
 
     @property
@@ -134,20 +143,21 @@ class OutgoingCall:
         repeatable: bool,
         is_connect_error: Callable[[Exception], bool] | None = None,
     ) -> R:
-        """Send one HTTP request, and return the response for the application.
+        """Send one HTTP request, and return the response to pass to the application.
 
         Args:
-            method: The request's HTTP method, in upper case. The signature covers it.
-            url: Its URL.
-            headers: Its headers. A hold is ended with the same credentials.
-            transmit: Sends the request once. It is called again if the request has reached the wrong replica or a busy
-                one, and perhaps from another thread to end a hold.
-            repeatable: Whether ``transmit`` can do that. If not, a transaction with the option hold fails.
-            is_connect_error: Tells whether an exception of ``transmit`` means that no connection was established. A
-                transaction that has a hold then tries again, because a load balancer may choose another replica.
+            method: The HTTP method, in upper case. It is included in the signature.
+            url: The request's URL.
+            headers: The request's headers. Their credentials are reused for the request that ends a hold.
+            transmit: Sends the request once. It is called again if the request reaches the wrong replica or a busy one.
+                It may also be called later, from another thread, to end a hold.
+            repeatable: Whether ``transmit`` can be called more than once. If not, a transaction that uses holds fails.
+            is_connect_error: Returns whether an exception from ``transmit`` means that no connection was established.
+                If the transaction has a hold, the request is then resent, because the load balancer may pick another
+                replica.
 
         Raises:
-            concordat.Error: The run has failed, before this request or because of its response.
+            concordat.Error: The run had already failed, or this response made it fail.
         """
         exchange = Exchange(Threads(), method, url, headers, transmit, repeatable, is_connect_error)
         return cast(R, drive(self._send(exchange)))
@@ -162,7 +172,7 @@ class OutgoingCall:
         repeatable: bool,
         is_connect_error: Callable[[Exception], bool] | None = None,
     ) -> R:
-        """Like ``send``, for a client on asyncio."""
+        """The asyncio version of ``send``."""
         exchange = Exchange(Asyncio(), method, url, headers, transmit, repeatable, is_connect_error)
         return cast(R, await self._send(exchange))
 
@@ -208,10 +218,10 @@ class OutgoingCall:
             failure.message += f": {reason}" if reason else ""
             return answer.response
 
-        # Only the body of an error explains anything, and another may be endless.
+        # Read the body only for an error status. Other bodies explain nothing, and may be endless streams.
         body = await discard(answer, read=answer.status >= 400)
         explanation = reason or body
-        if explanation and failure.kind is not SecondCallError:  # that has its advice already
+        if explanation and failure.kind is not SecondCallError:  # a second-call message already includes advice
             failure.message += f": {explanation}"
         raise failure.error(request.id)
 
@@ -229,7 +239,7 @@ class OutgoingCall:
                 "the wrong replica: pass the body as bytes, or remove the option hold"
             )
 
-        # With the signed header, a stranger could make our services lock rows and undo held work.
+        # A third party could use the signed header to make our services lock rows or undo held work.
         if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
                 f"a redirect leads to another origin, {exchange.target}, which must not get the transaction's signed "
@@ -247,9 +257,8 @@ class OutgoingCall:
             await exchange.runtime.until(self._turn, request.state.remaining())
             request.state.check()
 
-        await drop_and_continue(
-            request.state, request.unwanted_holds, exchange.runtime
-        )  # this call may need their locks
+        # Drop abandoned holds first, because this call may need the rows that they have locked.
+        await drop_and_continue(request.state, request.unwanted_holds, exchange.runtime)
         request.state.check()
         return request.tickets | self._work.tickets
 
@@ -261,14 +270,15 @@ class OutgoingCall:
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
-            self._request.keep(self._work.receipts, {})  # they show that a retry would fail in the same way
+            # These receipts prove that the application made the first call, so a retry would fail in the same way.
+            self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:
                 failure.message += ". Or follow no redirect after a write (requests: allow_redirects=False)"
         return failure
 
     def _second_call_advice(self, second: LoggedCall, participant: str) -> str:
-        """Return the remedy from whoever knows most about the second call that a response reports."""
+        """Return advice for a second-call failure, from the sender or the service, whichever knows more about it."""
         request = self._request
         advice = request.call_log.advice_after_second_call(
             second,
@@ -290,7 +300,7 @@ class OutgoingCall:
     ) -> Failure | None:
         """Add a response's receipts and tickets to the call's work."""
         if answer.status >= 400:
-            if outcome and outcome.read_only and sent is not None:  # a 404 is the result of a read too
+            if outcome and outcome.read_only and sent is not None:  # even a 404 is based on reads that must be kept
                 self._add_tickets(exchange, outcome.tickets, sent)
             return None
         if not outcome and answer.status in REDIRECTS_WITHOUT_EFFECT:
@@ -312,18 +322,18 @@ class OutgoingCall:
         return None
 
     def _add_tickets(self, exchange: Exchange, tickets: Tickets, sent: Tickets) -> None:
-        first = next(iter(tickets), None)  # the service's own, if it holds
+        first = next(iter(tickets), None)  # a service that holds lists its own ticket first
         if first and first not in sent:
             self._work.holds.append(RemoteHold(first, tickets[first], exchange))
         self._work.tickets |= tickets
 
     def _finish(self, succeeded: bool) -> None:
-        """Pass the work to the request, and let its next call begin."""
+        """Hand the call's work over to the request, and let the next queued call proceed."""
         request = self._request
         work, self._work = self._work, _Work()
 
         with request.state.mutex:
-            if work.wrote and not succeeded:  # a write, a redirect and then an error: the application saw a failure
+            if work.wrote and not succeeded:  # the service wrote and redirected, but the application then saw an error
                 request.unwanted_holds += work.holds
                 if request.header.serializable:
                     forbid_success(
@@ -344,7 +354,10 @@ class OutgoingCall:
 
 
 def _keeps_credentials(source: str, target: str) -> bool:
-    """Apply the rule of httpx and requests for the header Authorization: the same origin, or its upgrade to HTTPS."""
+    """Return whether a redirect stays on the same origin, or only upgrades it to HTTPS.
+
+    httpx and requests apply the same rule to the Authorization header.
+    """
     old, new = urlsplit(source), urlsplit(target)
     ports = [(url.scheme, url.port or (443 if url.scheme == "https" else 80)) for url in (old, new)]
     return old.hostname == new.hostname and (ports[0] == ports[1] or ports == [("http", 80), ("https", 443)])

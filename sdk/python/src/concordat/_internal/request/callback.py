@@ -1,4 +1,4 @@
-"""after_commit and after_rollback, in a run and outside one (L7)."""
+"""``after_commit`` and ``after_rollback``, both inside and outside a distributed transaction (L7)."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from ..log import logger
 from ..runtime import Asyncio, Callback, wait_for
 from .context import current
 
-# Outside a run, each of these gets a callback, and whether that is for a rollback. It returns True if a local
-# transaction of its framework is open around the running code, and has taken the callback.
+# Hooks with which ORM adapters attach a callback to a local transaction when no run is active. Each is called with the
+# callback and ``on_rollback``. It returns True if it accepted the callback, because one of its ORM's transactions
+# encloses the running code.
 followers: list[Callable[[Callable[[], None], bool], bool]] = []
 
 
 def call_now(callback: Callback) -> Awaitable[object] | None:
-    """Call back outside a run. If this thread has an event loop, an async callback starts as a task."""
+    """Run a callback immediately. If an event loop is running, start an async callback as a task, and return it."""
     if not inspect.isawaitable(value := callback()):
         return None
 
@@ -32,7 +33,7 @@ def call_now(callback: Callback) -> Awaitable[object] | None:
 
 
 def follow_local_transaction(callback: Callback, on_rollback: bool) -> bool:
-    """Outside a run, let a callback wait for the local transaction around this call. Return False if there is none."""
+    """Outside a run, defer a callback until the enclosing local transaction ends. Return False if there is none."""
 
     def call() -> None:
         try:
@@ -44,14 +45,18 @@ def follow_local_transaction(callback: Callback, on_rollback: bool) -> bool:
 
 
 def after_commit(callback: Callable[[], object]) -> Awaitable[object] | None:
-    """Call back after the global commit, unless a local transaction around this call rolls back.
+    """Register a callback to run after the global commit, unless an enclosing local transaction rolls back.
 
-    Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or the
-    process ends; their exceptions are logged. Work that must not be lost belongs in a job queue in the database: see
-    docs/guides/job-queues.md. A service learns the outcome from its database, so its request must use one.
+    The callback takes no arguments, and may be async. Callbacks run in order and at most once, and their exceptions are
+    logged. They are best effort: if the outcome remains unknown or the process exits, they never run. Put work that
+    must not be lost in a job queue in the database; see docs/guides/job-queues.md. In a service, the request must use a
+    database, because that is where the service learns the outcome.
 
-    Outside a run, it follows Django's ``atomic`` or SQLAlchemy's ``session.begin()`` around this call. Anywhere else it
-    calls back immediately. The callback may be async; then it starts as a task, which is returned.
+    Outside a Concordat transaction, the callback runs when the enclosing Django ``atomic`` block or SQLAlchemy
+    ``session.begin()`` block commits. If there is no such block, it runs immediately.
+
+    Returns:
+        The task, if an async callback was started immediately on the running event loop. Otherwise None.
     """
     if request := current():
         request.add_callback(callback, entered_scopes.get())
@@ -61,13 +66,14 @@ def after_commit(callback: Callable[[], object]) -> Awaitable[object] | None:
 
 
 def after_rollback(callback: Callable[[], object]) -> None:
-    """Call back once the run or this request is known to be rolled back, to undo what the database cannot.
+    """Register a callback to run once the run, or this request, has definitely been rolled back.
 
-    If a local transaction around this call rolls back, it also calls back after the run's commit. In all else it is
-    like ``after_commit``. Where that would call back immediately, this does nothing.
+    Use it to undo effects outside the database. Register it before the work that it undoes, because this function
+    raises if the run has already failed. Every retry registers its own callbacks, and a service's callbacks may run
+    while the next retry is already in progress.
 
-    Call it before the work that it undoes, because it raises an error if the run has failed already. Each run that is
-    retried has its own callbacks, and those of a service may run while the retry is in progress.
+    If an enclosing local transaction rolls back but the run commits, the callback runs after that commit. With no
+    transaction of any kind, this function does nothing. In all other respects, it behaves like ``after_commit``.
     """
     if request := current():
         request.add_callback(callback, entered_scopes.get(), on_rollback=True)

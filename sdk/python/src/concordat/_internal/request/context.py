@@ -1,4 +1,4 @@
-"""The request that the present code is part of, and what the application can ask of it."""
+"""Access to the current request, and the public functions that query or control its transaction."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def require_request(what: str) -> Request:
 
 
 def check_strict() -> None:
-    """Refuse work that is neither in a run nor marked as outside."""
+    """Raise unless the running code is part of a run or is marked as outside work."""
     if context.get() is None:
         raise NoTransactionError(
             "this database is strict, and the work is outside a transaction: give a thread its context with "
@@ -32,29 +32,30 @@ def check_strict() -> None:
 
 
 def in_transaction() -> bool:
-    """Return whether this code is part of a transaction, as its caller or in a service. Outside work is not.
+    """Return whether the running code is part of a transaction, either in the caller or in a service.
 
-    It stays true in work that outlives its request, because that work must fail and not commit alone.
+    The result is False inside ``outside()``. It remains True in a thread or task that outlives its request, because
+    such work must fail rather than commit separately.
     """
     return current() is not None
 
 
 def current_id() -> str | None:
-    """Return the id of the transaction that this code is part of, as its caller or in a service, or else None.
+    """Return the id of the current transaction, in the caller or in a service, or None outside a transaction.
 
-    Write it to your log, to find the transaction that ``concordat tx list`` and the console show.
+    Include the id in your logs, so that you can find the transaction in ``concordat tx list`` and in the console.
     """
     request = current()
     return request.id if request else None
 
 
 def set_rollback_only(reason: str = "the application has called set_rollback_only") -> None:
-    """Roll back the whole transaction, whatever the handler or the transaction function returns.
+    """Force the whole transaction to roll back, whatever the handler or transaction function returns.
 
-    Later statements and calls fail, and the caller gets a RollbackOnlyError with the reason.
+    Subsequent statements and calls fail, and the caller receives a RollbackOnlyError that contains ``reason``.
 
     Raises:
-        NoTransactionError: No transaction is active or the request has ended, so nothing can be rolled back.
+        NoTransactionError: No transaction is active, or the request has already ended.
     """
     request = require_request("set_rollback_only")
     with request.state.mutex:
@@ -64,26 +65,29 @@ def set_rollback_only(reason: str = "the application has called set_rollback_onl
 
 
 def outside() -> AbstractContextManager[None]:
-    """Return a context in which work takes no part in the transaction.
+    """Return a context manager whose block runs outside the transaction.
 
-    Its calls have no header, and its statements commit by themselves, also on a strict pool. They use another
-    connection than the transaction, so with SQLAlchemy they need a session of their own.
+    Calls made in the block carry no transaction header, and statements commit on their own, even on a strict pool. They
+    use a different connection from the transaction, so with SQLAlchemy they need a separate session.
 
-    The work cannot see the request's rows before the commit. Start a background job that needs them from
-    ``after_commit``, or from a job queue in the database. Only the queue survives a crash.
+    The block cannot see the transaction's uncommitted writes. If a background job needs those rows, start it from
+    ``after_commit`` or use a job queue in the database. Only the job queue survives a crash.
     """
     return Bound(OUTSIDE)
 
 
 def independent() -> None:
-    """Declare that a run may call this handler several times, each time as a branch that cannot see the others.
+    """Allow one run to call this handler several times, each time in a separate database transaction.
 
-    Such calls wait for each other's locks and can lose updates, so prefer the caller's option ``hold``.
-    Call it before the first statement. Outside a run it does nothing. A caller that shares a database with a service
-    calls it too. To declare a whole route, use its option ``independent``.
+    Independent calls cannot see each other's writes, wait for each other's locks, and can lose updates. Prefer the
+    caller's ``hold`` option where possible.
+
+    Call this before the first statement. A caller that shares a database with a service must call it too. Outside a
+    transaction, it does nothing. To apply it to a whole route, use the route's ``independent`` option.
 
     Raises:
         RollbackOnlyError: The transaction is serializable.
+        Error: The request has already used a database.
     """
     if request := current():
         if request.header.serializable:
@@ -97,10 +101,12 @@ def independent() -> None:
 
 
 def add_payload(participant: str, payload: object) -> None:
-    """Add a branch that the cluster sends to a participant. The payload is any JSON value. Only a caller can.
+    """Add a branch whose work the cluster sends to ``participant``. The payload can be any JSON-serializable value.
 
     Raises:
+        NoTransactionError: No transaction is active.
         RollbackOnlyError: The transaction is serializable.
+        Error: This is a service. Only the caller can add payloads.
     """
     request = require_request("add_payload")
     request.state.check()

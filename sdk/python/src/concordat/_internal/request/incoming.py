@@ -1,4 +1,4 @@
-"""A request that has joined a transaction, from its handler to its response (L2)."""
+"""The life cycle of an incoming request that has joined a transaction, from its handler to its response (L2)."""
 
 from __future__ import annotations
 
@@ -34,22 +34,26 @@ _MAX_BUFFERED = 1 << 20
 
 
 class IncomingRequest:
-    """A request that takes part in a transaction. ``Service.begin`` creates it.
+    """An incoming request that participates in a transaction. Instances are created by ``Service.begin``.
 
-    Run the handler inside ``context()``, and buffer its response. Call ``end`` or ``aend`` once, before the first
-    byte is sent. Then send the Reply that it returns, or else the response with ``headers``.
+    Run the handler inside ``context()``, and buffer its response. Call ``end`` or ``aend`` exactly once, before sending
+    the first byte. If that returns a Reply, send the Reply. Otherwise send the handler's response, with ``headers``
+    added.
 
     Like all of ``concordat.adapters``, this class is unstable.
     """
 
     receipts: str
-    """The value of the header Concordat-Receipts, after ``end``."""
+    """The value of the Concordat-Receipts header. Available after ``end``."""
 
     pattern = ""
-    """Set it before ``end`` to what the framework's router has matched, so that a warning is logged once for each."""
+    """The route pattern that the framework matched. Set it before ``end``, so that warnings are logged per route."""
 
     callbacks_done: Future[None] | None = None
-    """Set by ``end`` if callbacks wait for the outcome. ``Service.astop`` waits for this."""
+    """Completes when the request's callbacks are done.
+
+    ``end`` sets it if there are any, and ``Service.astop`` waits for it.
+    """
 
     def __init__(
         self,
@@ -60,7 +64,7 @@ class IncomingRequest:
         holder: Holder,
         span: Span,
     ) -> None:
-        """``warn`` logs once for each route. It gets a warning, ``pattern`` and the transaction's id."""
+        """``warn(warning, pattern, transaction_id)`` logs a warning once per route."""
         self._request = request
         self._signature = signature
         self._expects_work = expects_work
@@ -73,39 +77,42 @@ class IncomingRequest:
 
     @contextmanager
     def context(self) -> Iterator[None]:
-        """Return a context for the application's code. Use it for a streamed body too, or that would commit alone."""
+        """Return a context manager in which to run the application's code.
+
+        Use it while generating a streamed body too, or statements made there would commit outside the transaction.
+        """
         with Bound(self._request), self._span.current():
             yield
 
     @property
     def headers(self) -> list[tuple[str, str]]:
-        """The response's Concordat-Receipts and Cache-Control, after ``end``. They replace those of the handler."""
+        """The Concordat-Receipts and Cache-Control headers, which override the handler's. Available after ``end``."""
         return transaction_headers(self.receipts)
 
     @property
     def failed(self) -> bool:
-        """Whether the run cannot commit. The caller is told why, so a resulting exception need not be logged."""
+        """Whether the run has failed. The caller receives the reason, so a resulting exception need not be logged."""
         return self._request.state.failure is not None
 
     def cancel(self) -> None:
-        """Free the locks soon, because the caller has closed the connection. ``end`` is still needed."""
+        """Start rolling back to release locks, because the caller has disconnected. You must still call ``end``."""
         failure = Failure(RollbackOnlyError, "the caller has closed the connection")
         self._request.runtime.spawn(self._request.abandon(failure))
 
     def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
-        """Prepare or roll back, and return what replaces the response, if anything does.
+        """Prepare, hold or roll back the request's work. Return a Reply if it must replace the handler's response.
 
         Args:
-            status: That of the response, or None if the handler has raised. There is always a Reply then.
-            headers: Its headers and trailers, among which a grpc-status may report a failure.
-            responds: False if the adapter passes an exception on to the server, and so sends no header.
+            status: The response's HTTP status, or None if the handler raised. With None, a Reply is always returned.
+            headers: The response's headers and trailers. A nonzero grpc-status counts as a failure.
+            responds: False if the adapter re-raises an exception to the server, and so cannot send any headers.
         """
         if isinstance(self._request.runtime, Asyncio):
             raise TypeError("the request is asynchronous: use aend")
         return drive(self.aend(status, headers, responds=responds))
 
     async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
-        """Like ``end``, for an asynchronous request. It finishes even if the task is cancelled."""
+        """The asyncio version of ``end``. It runs to completion even if the calling task is cancelled."""
         return await self._request.runtime.shield(self._end(status, headers, responds))
 
     async def _end(self, status: int | None, headers: Headers, responds: bool) -> Reply | None:
@@ -125,11 +132,12 @@ class IncomingRequest:
                     )
                 watched = self._check_success(status) if succeeded else None
 
-                # A handler that has raised gets no receipt, although in a serializable run even its reads need one.
+                # A handler that raised gets no receipt, so in a serializable run its reads cannot be validated.
                 loses_reads = self._exception is not None and request.header.serializable and not request.hold
                 outcome = await self._settle(succeeded and not loses_reads, watched)
 
-            # Without its ticket, the caller could not reach the branches of this call, which would block a repetition.
+            # The caller will never receive this call's ticket. Discard the call, or its unreachable branches would
+            # block a repeated call.
             if request.hold and not responds:
                 await request.hold.forget(earlier_steps)
         finally:
@@ -151,7 +159,7 @@ class IncomingRequest:
         if failure.kind is not ConflictError:
             logger.warning("transaction %s cannot commit: %s", request.id, failure.message)
 
-        # The application's own error response stays, but a framework's page for status 500 would hide the reason.
+        # Keep the application's own error response, but replace a generic 500 page, which would hide the reason.
         is_error_page = status == 500 and self._exception is not None
         if status is not None and not succeeded and not is_error_page:
             return None
@@ -159,14 +167,14 @@ class IncomingRequest:
         return text_reply(409 if contended else 500, failure.message, self.receipts)
 
     async def _settle(self, succeeded: bool, watched: Branch | None) -> ReceiptsHeader:
-        """Prepare, hold or roll back, and return what the caller must know."""
+        """Prepare, hold or roll back, and return the header that reports the result to the caller."""
         request, holder = self._request, self._holder
         own_ticket: Tickets = {}
         tickets, read_only, prepared = request.changed_tickets, False, False
 
         if request.hold and not request.header.end:
             step, tickets, read_only = await request.suspend(request.hold, succeeded)
-            await request.close()  # connections that have sent no statement
+            await request.close()  # release the connections that never ran a statement
             if step:
                 own_ticket[holder.service_name] = f"{holder.name}.{step}"
         elif prepared := await request.vote(succeeded):
@@ -179,7 +187,7 @@ class IncomingRequest:
 
         if prepared and watched:
             self.callbacks_done = holder.spawn_callbacks(request.runtime, self._watch(watched))
-        elif not prepared:  # a step has taken the callbacks of a request that is held
+        elif not prepared:  # if the request was held successfully, its callbacks have moved to the hold
             self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
         reads, unavailable = sorted(request.state.protected_reads), request.state.unavailable
@@ -203,13 +211,13 @@ class IncomingRequest:
         )
 
     def _check_success(self, status: int | None) -> Branch | None:
-        """Fail the run if the response cannot be trusted. Return the branch whose outcome the callbacks wait for."""
+        """Fail the run if a successful response is unsafe. Return the branch to poll for callbacks, if any."""
         request = self._request
         used = [branch for branch in request.branches if branch.connected]
 
         has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
         if has_no_work and self._expects_work:
-            if has_wrapped.is_set():  # it may be correct, as when a cache had the answer
+            if has_wrapped.is_set():  # this may be legitimate, for example after a cache hit
                 self._warn(NO_WORK, self.pattern, request.id)
             else:
                 request.state.forbid(
@@ -227,7 +235,8 @@ class IncomingRequest:
         if not request.callbacks():
             return None
         hold = request.hold if not request.header.end else None
-        if hold and (hold.has_branches or any(branch.begun for branch in used)):  # the prepare will choose among them
+        # The branch to poll is chosen later, when the hold is prepared.
+        if hold and (hold.has_branches or any(branch.begun for branch in used)):
             return None
         if not used:
             request.state.forbid(
@@ -236,7 +245,7 @@ class IncomingRequest:
             )
             return None
 
-        # A watched branch is prepared, which a read replica would refuse.
+        # Prefer a branch that wrote. A watched branch is always prepared, which is impossible on a read replica.
         watched = next((branch for branch in used if branch.is_writer), used[0])
         watched.watched = True
         return watched
@@ -253,10 +262,10 @@ class IncomingRequest:
                 logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
                 continue
 
-            if outcome == "expired":  # by the database's clock, which runs on while this machine is suspended
+            if outcome == "expired":  # the database's clock keeps running even if this machine is suspended
                 break
 
-            # A late "absent" may also be about a commit whose marker is gone.
+            # "absent" proves a rollback only before the deadline. After it, a commit's marker may have been deleted.
             if outcome == "committed" or (outcome == "absent" and time.monotonic() < marker_ends):
                 await request.run_callbacks(committed=outcome == "committed")
                 return
@@ -265,7 +274,7 @@ class IncomingRequest:
 
 
 class RequestFromTest(IncomingRequest):
-    """A request that a test client makes inside a run in test mode. Its handler works in that run itself (L13)."""
+    """A request made by a test client in test mode. Its handler runs directly inside the test's run (L13)."""
 
     receipts = "none"
 
@@ -285,7 +294,7 @@ class RequestFromTest(IncomingRequest):
             yield
 
     def cancel(self) -> None:
-        """The run belongs to the test, and outlives the request."""
+        """Do nothing, because the run belongs to the test and outlives this request."""
 
     def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
         state = self._request.state
@@ -308,27 +317,27 @@ def current_incoming() -> IncomingRequest | None:
 
 
 def report_exception(error: BaseException) -> None:
-    """Tell the current request, if there is one, that its handler has raised an exception that the framework handles.
+    """Report that the current request's handler raised an exception which the framework will catch.
 
-    The handler's work is then incomplete. So if it has anything to commit and the response is a success
-    nevertheless, the run fails.
+    The handler's work is then incomplete. If it left anything to commit and the response is nevertheless successful,
+    the run fails. Outside a transactional request, this function does nothing.
     """
     if (incoming := current_incoming()) and error is not incoming._older_exception:
         incoming._exception = error
 
 
 def add_background_task(task: Callable[[], object]) -> None:
-    """Delay what a framework would run after the response until the global commit. The task may be async.
+    """Defer a framework's background task until the global commit. The task may be async.
 
-    It belongs to the whole request. So unlike an after_commit callback, it survives a local rollback.
+    Unlike an ``after_commit`` callback, the task belongs to the whole request, so a local rollback does not cancel it.
     """
     require_request("add_background_task").add_callback(task)
 
 
 def must_send(headers: Headers, buffered_bytes: int) -> bool:
-    """Return whether an incomplete response can be buffered no longer: it exceeds 1 MiB, or is a stream of events.
+    """Return whether to stop buffering an incomplete response, because it exceeds 1 MiB or is an event stream.
 
-    A missing length tells nothing, because compression removes it from ordinary responses.
+    A missing Content-Length does not indicate a stream, because compression removes it from ordinary responses.
     """
     return buffered_bytes > _MAX_BUFFERED or any(
         name.lower() == "content-type" and value.startswith("text/event-stream") for name, value in headers

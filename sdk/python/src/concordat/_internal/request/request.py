@@ -33,16 +33,19 @@ from ..wire.signing import TransactionHeader
 
 has_wrapped = threading.Event()  # whether this process has wrapped any database or HTTP client
 
-# Called before each request, so that the adapters can refuse work of frameworks that the application has not wrapped.
+# Called before each request, so that adapters can reject the use of frameworks that the application has not wrapped.
 guard_installers: list[Callable[[], object]] = []
 
-# A callback may run in another thread. Each of these wraps it with what a framework keeps in the present one.
-# An async function stays one.
+# Decorators that carry a framework's thread-local state over to a callback, which may run on another thread. Given an
+# async function, a decorator must return an async function.
 callback_decorators: list[Callable[[Callback], Callback]] = []
 
 
 class Request:
-    """Threads and tasks of the application may use a request at the same time."""
+    """Collects a request's branches, calls and callbacks, and decides whether they may commit.
+
+    Several application threads or tasks may use one request concurrently.
+    """
 
     is_caller = False
     in_test_mode = False
@@ -58,22 +61,22 @@ class Request:
         self.id = header.id
         self.state = RunState(runtime, header, keys, isolation, limit)
         self.state.in_caller = self.is_caller
-        # A serializable run cannot commit after any read that has ended, so it needs no report of them.
+        # A serializable run need not report protected reads, because it cannot commit if any read has ended early.
         self.state.reports_reads = not self.is_caller and header.end != "prepare" and not header.serializable
 
-        self.schedulers: dict[Database, Scheduler] = {}  # each has a branch
-        self.receipts: list[str] = []  # of its calls
+        self.schedulers: dict[Database, Scheduler] = {}  # one for each branch
+        self.receipts: list[str] = []  # returned by outgoing calls
         self.called = False
         self.call_log = CallLog()
         self.calls_in_progress = 0
         self.wrote_elsewhere = False
-        self.has_unvalidated_reads = False  # of its calls; only a serializable run cares (L17)
+        self.has_unvalidated_reads = False  # some outgoing call's reads will not be validated (L17)
 
-        self.hold: Hold | None = None  # which keeps this request's branches for the next call
-        self.tickets = None if header.tickets is None else dict(header.tickets)  # for its calls
+        self.hold: Hold | None = None  # the hold that keeps this request's branches for the next call
+        self.tickets = None if header.tickets is None else dict(header.tickets)  # sent with outgoing calls
         self.changed_tickets: Tickets = {}
-        self.begun_holds: list[RemoteHold] = []  # which it must end
-        self.unwanted_holds: list[RemoteHold] = []  # begun by a call that has failed after a redirect
+        self.begun_holds: list[RemoteHold] = []  # downstream holds that this request must prepare or drop
+        self.unwanted_holds: list[RemoteHold] = []  # holds to drop, because their call failed after a redirect
         self.call_queue = WaitQueue()
 
         self.state.second_call_advice = HOLD_OR_INDEPENDENT if header.tickets is None else REPEATED_OR_SHARED
@@ -82,11 +85,11 @@ class Request:
         self._scopes_with_branches: set[Scope] = set()
         self._callbacks: list[tuple[PendingCallback, set[Scope]]] = []
 
-        # For the adapters.
+        # State and hooks for the adapters.
         self.storage: dict[object, Any] = {}
-        self.after_run: list[Callable[[bool], Awaitable[None]]] = []  # a caller tells them whether it has committed
-        self.after_response: list[Callable[[], object]] = []  # a service calls them instead
-        self.retry_obstacle = ""  # why another run would not do the same as this one
+        self.after_run: list[Callable[[bool], Awaitable[None]]] = []  # in a caller; told whether the run committed
+        self.after_response: list[Callable[[], object]] = []  # in a service; called when the request has ended
+        self.retry_obstacle = ""  # if a retry would not behave like this run, the reason
 
         self._timer = runtime.later(header.timeout_ms / 1000, lambda: self.abandon(self.state.timeout))
 
@@ -95,7 +98,7 @@ class Request:
         return [scheduler.branch for scheduler in list(self.schedulers.values())]
 
     def join(self, database: Database, lease: Callable[[float], Lease]) -> Scheduler:
-        """Return the way to the request's branch in a database. The first use takes its connection from ``lease``."""
+        """Return the scheduler for the request's branch in a database. On first use, connect with ``lease``."""
         hold = self.hold
         with self.state.mutex:
             self.state.check()
@@ -112,7 +115,7 @@ class Request:
         return scheduler
 
     def adopt(self, work: HeldWork) -> None:
-        """Take over the work of a hold, to end it."""
+        """Take over a hold's work, in order to prepare it or roll it back."""
         self.schedulers.update(work.schedulers)
         self.begun_holds += work.begun_holds
         self._callbacks += [(callback, set()) for callback in work.callbacks]
@@ -121,7 +124,7 @@ class Request:
         raise Error("only the caller can add a payload: return it to the caller", self.id)
 
     def keep(self, receipts: list[str], tickets: Tickets) -> None:
-        """Keep what a call has returned."""
+        """Record the receipts and tickets returned by a call."""
         with self.state.mutex:
             self.receipts = list(dict.fromkeys(self.receipts + receipts))
             if self.tickets is not None:
@@ -154,7 +157,7 @@ class Request:
         return failure
 
     def note_branches(self, scopes: Iterable[Scope]) -> None:
-        """Note work in other databases, which a rollback of these scopes cannot undo."""
+        """Record that work was done in other databases, which rolling back these scopes would not undo."""
         with self.state.mutex:
             self.wrote_elsewhere = True
             for scope in scopes:
@@ -162,18 +165,21 @@ class Request:
                 self._scopes_with_branches.add(scope)
 
     def add_callback(self, callback: Callback, scopes: Iterable[Scope] = (), on_rollback: bool = False) -> None:
-        """Call back after the commit, unless one of the scopes rolls back; with on_rollback, in the opposite case."""
+        """Register a callback that runs if the run commits and none of the scopes rolled back.
+
+        With ``on_rollback``, it runs in the opposite case.
+        """
         self.state.check()
         for decorate in callback_decorators:
             callback = decorate(callback)
 
         with Bound(OUTSIDE):
-            variables = copy_context()  # the application may keep its tenant there
+            variables = copy_context()  # the application may keep its tenant in a context variable
         pending = PendingCallback(lambda: self.runtime.call_back(callback, variables), on_rollback)
         self._callbacks.append((pending, self.open_scopes.intersection(scopes)))
 
     def callbacks(self) -> list[PendingCallback]:
-        """Return those that may still run."""
+        """Return the callbacks that may still run."""
         marked = [
             replace(callback, undone=True) if any(scope.rolled_back for scope in scopes) else callback
             for callback, scopes in self._callbacks
@@ -181,11 +187,11 @@ class Request:
         return [callback for callback in marked if callback.on_rollback or not callback.undone]
 
     def count_callbacks(self) -> int:
-        """Count also those that a local rollback has undone."""
+        """Count all registered callbacks, including those cancelled by a local rollback."""
         return len(self._callbacks)
 
     def take_callbacks(self) -> list[PendingCallback]:
-        """Remove the callbacks, so that each runs at most once."""
+        """Remove and return the callbacks, so that each runs at most once."""
         callbacks, self._callbacks = self.callbacks(), []
         return callbacks
 
@@ -216,12 +222,14 @@ class Request:
         return await self._conclude(succeeded)
 
     async def suspend(self, hold: Hold, succeeded: bool) -> tuple[str | None, Tickets, bool]:
-        """End the request, and leave its branches to the hold.
+        """End the request, and hand its branches over to the hold.
 
-        A failed request is held too, without its writes: in "GET gives 404, so POST", the read must stay protected.
+        A failed request is held too, but without its writes. For example, a caller may create a resource because a GET
+        returned 404, so the read behind that 404 must stay protected.
 
         Returns:
-            Its step, if there is anything to hold; the tickets of its calls that count; and whether it is read-only.
+            The step's name (None if there is nothing to hold), the downstream tickets to pass on, and whether the
+                request was read-only.
         """
         self._stop_work(succeeded)
         if succeeded:
@@ -231,8 +239,8 @@ class Request:
         if succeeded:
             self._check_obstacles()  # again, for the same reason as in _prepare
 
-        # The writes that a failed request has made in other services must not commit. So it withholds their tickets,
-        # and _conclude drops the holds that it began.
+        # If a failed request wrote in other services, those writes must not commit. Withhold their tickets, and let
+        # _conclude drop the holds that the request began.
         tickets: Tickets = {}
         holds: list[RemoteHold] = []
         with self.state.mutex:
@@ -249,7 +257,7 @@ class Request:
         return step, tickets, read_only
 
     async def end_and_ask_if_read_only(self) -> bool:
-        """Take no more work, and return whether the request has nothing to commit (H2). It may still vote."""
+        """Stop accepting work, and return whether there is nothing to commit (H2). ``vote`` may still follow."""
         self._stop_work(succeeded=True)
         wrote = [
             await each.branch.run(each.branch.request_has_written, each.last_turn())
@@ -260,8 +268,9 @@ class Request:
     def _stop_work(self, succeeded: bool) -> None:
         with self.state.mutex:
             self.state.ended = True
-            self.has_unvalidated_reads |= self.calls_in_progress > 0  # it may have had an answer, such as a redirect
-            if succeeded and self.calls_in_progress:  # its receipts would come too late
+            # An unfinished call may already have received a response, such as a redirect.
+            self.has_unvalidated_reads |= self.calls_in_progress > 0
+            if succeeded and self.calls_in_progress:  # the call's receipts would arrive too late
                 self.state.forbid("a call is still in progress: wait for all calls before you return")
 
     async def _prepare(self) -> None:
@@ -270,14 +279,14 @@ class Request:
         if not self.state.failure:
             await run_concurrently(self.runtime, self.branches, self._prepare_branch)
 
-        # A branch waits for a local transaction of another thread or task, which may have rolled back since.
+        # Check again: the prepare may have waited for another thread's or task's local transaction, which rolled back.
         self._check_obstacles()
 
     def _prepare_branch(self, branch: Branch) -> None:
         if not self.state.failure:
             prepare(branch, self.schedulers[branch.database].last_turn())
 
-        # The validation of another branch may be waiting for a run that waits for this one (L17).
+        # Roll back right away. Another branch's validation may be waiting for a run that this branch blocks (L17).
         if self.state.failure and self.header.serializable:
             branch.end(commit=False)
 
@@ -287,7 +296,8 @@ class Request:
             if self.state.may_commit():
                 del self.begun_holds[0]
 
-        # A ticket stands for work that the application has seen. Without its receipts, only the rest would commit.
+        # Every ticket represents work that the application saw succeed. Committing without its receipts would commit
+        # only part of the transaction.
         unprepared = [name for name, ticket in (self.tickets or {}).items() if ticket != DONE]
         if self.is_caller and unprepared:
             self.state.forbid(
@@ -297,13 +307,15 @@ class Request:
 
     async def _conclude(self, succeeded: bool) -> bool:
         """Make the request's result final, and roll back unless it is a success."""
-        if not self.is_caller:  # the run may go on after this request
+        if not self.is_caller:  # the run may continue after this request
             await drop_and_continue(self.state, self.unwanted_holds, self.runtime)
             await drop_and_continue(self.state, self.begun_holds, self.runtime)
 
         with self.state.mutex:
             succeeded = self.state.may_commit() and succeeded
-            self.state.voted = succeeded  # otherwise the timer still interrupts a statement that delays the rollback
+            # On failure, ``voted`` stays False for now, so that the timer can interrupt a statement that blocks the
+            # rollback.
+            self.state.voted = succeeded
 
         if not succeeded:
             await self.close(commit=False)
@@ -328,9 +340,9 @@ class Request:
         self.check_protected_reads()
 
     async def close(self, commit: bool | None = None) -> bool:
-        """Settle the prepared branches, or leave them if commit is None, and return the connections.
+        """Settle the prepared branches unless ``commit`` is None, and release the connections.
 
-        Return whether no branch is left.
+        Return True if no branch remains to be settled.
         """
         try:
             unfinished = [branch for branch in self.branches if branch.needs_ending(commit)]
@@ -342,7 +354,11 @@ class Request:
             raise
 
     async def _close_branches(self, commit: bool | None) -> bool:
-        """No worker does this: Django and the listeners of a pool expect a connection back on the request's thread."""
+        """Close the branches one by one.
+
+        Worker threads are not used, because Django and pool listeners expect connections to be returned on the
+        request's own thread.
+        """
         return all([await branch.run(branch.close, commit) for branch in self.branches])
 
     async def run_callbacks(self, committed: bool) -> None:

@@ -1,4 +1,4 @@
-"""The options of a service, and those that apply to a request's route (L11)."""
+"""The middleware's service-wide and per-route options (L11)."""
 
 from __future__ import annotations
 
@@ -10,52 +10,58 @@ from .warnings import Warnings
 
 
 class Route(TypedDict, total=False):
-    """How the requests of a route take part. As options of the service, these apply to all its routes."""
+    """Options that control how a route participates in transactions. Set on the service, they apply to all routes."""
 
     incoming: Literal["accept", "require", "ignore"]
-    """Without this option, a request in a transaction is refused with status 403.
+    """How the route treats transactions. If this is unset, transactional requests are rejected with status 403.
 
-    "accept" joins a verified transaction, and "require" also answers 400 without one. "ignore" serves every request as
-    if it had none. It is for a route that only handles a gateway's subrequests, such as those of nginx's auth_request.
+    - "accept": join the caller's transaction if the request has a valid header.
+    - "require": like "accept", but reject requests without a transaction with status 400.
+    - "ignore": serve every request outside the transaction. This is intended for routes that only handle a gateway's
+      subrequests, such as nginx's auth_request.
     """
     isolation: Isolation | None
     """The isolation level of a request's branches, such as "READ COMMITTED".
 
-    Only a route with "SERIALIZABLE" joins a serializable transaction; see ``concordat.Client.run``. Ordinary requests
-    keep their level, so in PostgreSQL, move every writer of the route's tables to SERIALIZABLE before you declare it.
+    A route can join a serializable transaction only if it declares "SERIALIZABLE"; see ``concordat.Client.run``. The
+    option does not affect requests outside a transaction. In PostgreSQL, you must therefore move all code that writes
+    to the route's tables to SERIALIZABLE before you declare that level.
     """
     independent: bool
-    """Lets a request run beside other work of its transaction in the same database, as when two services share one.
+    """Allows a request to use a database that its transaction already uses, as when two services share one.
 
-    It is like calling ``concordat.independent()`` first in the handler, and has the same risks. The other work must
-    declare it too. A request of a serializable transaction fails on such a route.
+    This is equivalent to calling ``concordat.independent()`` at the start of the handler, and carries the same risks.
+    The transaction's other work in that database must be declared independent too. Serializable transactions cannot
+    call an independent route.
     """
 
 
 class ServiceOptions(Route, total=False):
-    """The options of every middleware."""
+    """The options accepted by the ASGI, WSGI and Django middleware."""
 
     signing_keys: Sequence[str]
-    """The keys that are shared with the callers, each at least 32 characters. The default is CONCORDAT_SIGNING_KEYS."""
+    """The keys shared with callers, each at least 32 characters long. Defaults to CONCORDAT_SIGNING_KEYS."""
     max_timeout: float
     """How long a request may hold locks, in seconds. The default and the maximum are 60."""
     service_name: str
-    """The name in this service's tickets: 1 to 64 of [A-Za-z0-9._-], the same in all replicas and in no other service.
+    """The name that identifies this service in hold tickets: 1 to 64 characters from [A-Za-z0-9._-].
 
-    The default is FastAPI's title if one is set, the name of Flask's application, or the package of ROOT_URLCONF.
+    It must be the same in all replicas, and unique among services. It defaults to the FastAPI title (if set), the Flask
+    application's name, or the package of Django's ROOT_URLCONF.
     """
     max_holds: int
-    """How many connections of each pool may stay in a transaction between calls. 0 turns holding off.
+    """The maximum number of connections per pool that may stay in a transaction between calls. 0 disables holds.
 
-    The default is three quarters of the pool's size, or 8 if it has no limit.
+    The default is three quarters of the pool's size, or 8 if the pool is unlimited.
     """
     threads: int
-    """The threads for requests in each process. Holding needs it in a WSGI server, which does not tell them."""
+    """The number of request threads per process. Required for holds under WSGI, which does not expose it."""
     routes: Mapping[str, Route]
-    """The routes that take part, by pattern such as "/orders/*" or "POST /bookings". The first that matches applies.
+    """The participating routes, keyed by patterns such as "/orders/*" or "POST /bookings". The first match applies.
 
-    A pattern is as for ``fnmatch``, so * also matches slashes. Trailing and repeated slashes do not count. These are
-    no decorators, because they must apply before the statements of other middleware, such as an authentication.
+    Patterns use ``fnmatch`` syntax, so * also matches slashes. Trailing and repeated slashes are ignored. Routes are
+    configured here rather than with decorators, because their options must take effect before other middleware, such as
+    authentication, queries the database.
     """
 
 
@@ -70,17 +76,21 @@ def check_options(options: Route, known: Iterable[str]) -> None:
 
 
 def normalize(path: str) -> str:
-    """Routers tolerate extra slashes, or a final line feed, which must not evade a route's options."""
+    """Remove extra slashes and trailing newlines. Routers tolerate them, so they could bypass a route's options."""
     return "/" + "/".join(filter(None, path.rstrip("\n").split("/")))
 
 
 def has_dot_segment(path: str) -> bool:
-    """Some routers resolve these and others do not, so "/orders/../login" may lead to a route that takes no part."""
+    """Return whether the path contains a "." or ".." segment.
+
+    Only some routers resolve these, so "/orders/../login" could reach a route that does not participate in
+    transactions.
+    """
     return not {".", ".."}.isdisjoint(normalize(path).split("/"))
 
 
 class RouteEntry:
-    """A route of the configuration."""
+    """A configured route, and the warnings already logged for it."""
 
     def __init__(self, options: Route) -> None:
         self.options = options

@@ -1,4 +1,7 @@
-"""Decides about a request before its handler runs: join, refuse, or send it on to its holder (L11, H1, H4 and H7)."""
+"""Decides whether an incoming request joins a transaction, is rejected, or is forwarded to its holder.
+
+This happens before the handler runs. See L11, H1, H4 and H7.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,12 @@ from .serializable import check_route
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# The workers of a server create their services in the same order. So this tells apart two services with one name.
+# Distinguishes two services with the same name. Every worker creates its services in the same order, so they agree.
 _ordinals = itertools.count()
 
 
 def _outer_request() -> IncomingRequest | None:
-    """Return the request that a middleware further out is serving. One that has ended is only a leaked context."""
+    """Return the request that an outer middleware is serving. Ignore a finished one, whose context has only leaked."""
     outer = current_incoming()
     return outer if outer and not outer._request.state.ended and not outer._request.in_test_mode else None
 
@@ -71,7 +74,7 @@ def _join_test(run: Request, route: RouteEntry, method: str, path: str) -> Incom
 
 
 class Service:
-    """The options of one middleware. A wrong one raises ValueError or TypeError.
+    """The framework-independent core of a middleware. Invalid options raise ValueError or TypeError.
 
     Like all of ``concordat.adapters``, this class is unstable.
     """
@@ -98,7 +101,7 @@ class Service:
 
         self._ordinal = next(_ordinals)
         self._mutex = threading.Lock()
-        self._holders: dict[int, Holder] = {}  # by process
+        self._holders: dict[int, Holder] = {}  # keyed by process id
         self._stopping = False
 
         self._routes: list[tuple[str | None, str, RouteEntry]] = []
@@ -114,9 +117,9 @@ class Service:
             self._routes.append((match[1], normalize(match[2]), entry))
 
     def check_key(self) -> None:
-        """Raise ValueError if a route takes part, but there is no key to verify a transaction, except in test mode.
+        """Raise ValueError if a route accepts transactions but no signing key is configured, except in test mode.
 
-        Call it when the application begins to serve. A migration or a test may load it without a key.
+        Call this when the application starts serving requests, because migrations and tests may load it without a key.
         """
         routes = [self._default, *(route for _, _, route in self._routes)]
         takes_part = any(route.incoming in ("accept", "require") for route in routes)
@@ -128,11 +131,11 @@ class Service:
             )
 
     def check_holding(self, default_name: str, obstacle: str = "") -> None:
-        """Raise ValueError if the option max_holds asks for holds, but the service cannot hold.
+        """Raise ValueError if ``max_holds`` is positive but the service cannot support holds.
 
         Args:
             default_name: The framework's name for the application, as in ``Arrival.service_name``.
-            obstacle: What the framework's configuration has against holds, as in ``Arrival.obstacle``.
+            obstacle: Why the framework's configuration prevents holds, as in ``Arrival.obstacle``.
         """
         if self._max_holds and obstacle:
             raise ValueError(f"this service cannot hold, because {obstacle}; or remove max_holds")
@@ -142,33 +145,36 @@ class Service:
             )
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
-        """Decide about a request before its handler runs.
+        """Decide how to handle a request. Call this before running the handler.
 
         Args:
             method: The HTTP method.
-            path: The decoded path as the application's router sees it, without the query.
-            arrival: None if the request has no header Concordat-Transaction.
+            path: The decoded path as the application's router sees it, without the query string.
+            arrival: The request's details, or None if it has no Concordat-Transaction header.
 
         Returns:
-            An IncomingRequest if it takes part. A Reply if the library has answered: do not run the handler. None for
-            an ordinary request: run the handler in ``concordat.outside()``, as a server may leak another's context.
-            A request to a route that ignores transactions is an ordinary one. Inside another request that takes part,
-            an ordinary one fails the run.
+            - An IncomingRequest if the request joins a transaction.
+            - A Reply if the library responds itself. Send it, and do not run the handler.
+            - None for an ordinary request, or if the route ignores transactions. Run the handler inside
+                ``concordat.outside()``, because the server may have leaked another request's context.
+
+        An ordinary request nested inside a transactional one means that the middleware is installed twice, and fails
+        the run.
         """
         if arrival is None:
             return self._ordinary(method.upper(), path)
         return drive(self._begin(Threads(), method.upper(), path, arrival))
 
     async def abegin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
-        """Like ``begin``, for a request on asyncio."""
+        """The asyncio version of ``begin``."""
         if arrival is None:
             return self._ordinary(method.upper(), path)
         return await self._begin(Asyncio(), method.upper(), path, arrival)
 
     async def astop(self) -> None:
-        """Roll back the holds, and wait for the callbacks. A blocking service does so at its exit.
+        """Roll back all holds, and wait for pending callbacks. A synchronous service does this at process exit.
 
-        Call it when the server takes no more requests, and before the application closes its pools.
+        Call this after the server has stopped accepting requests, and before the application closes its pools.
         """
         self._stopping = True
         try:
@@ -179,7 +185,8 @@ class Service:
             self._stopping = False  # a test may start the application again
 
     def _ordinary(self, method: str, path: str) -> IncomingRequest | Reply | None:
-        # A bridge from ASGI to WSGI passes on the context, but not the hidden header. The handler would commit alone.
+        # An ASGI-to-WSGI bridge propagates the context but not the hidden header. Treating the inner request as
+        # ordinary would let its handler commit outside the transaction.
         if outer := _outer_request():
             return _installed_twice(outer)
 
@@ -204,7 +211,7 @@ class Service:
             return text_reply(403, str(error), str(ReceiptsHeader("refused", reason=str(error))))
 
         if (outer := _outer_request()) and outer._signature.digest == signature.digest:
-            return _installed_twice(outer)  # it would replace the receipts of this one
+            return _installed_twice(outer)  # the outer middleware would overwrite this one's receipts
 
         expects_work = route.should_work(method) and not header.end
         warn = functools.partial(route.warn, method, normalize(path))
@@ -216,7 +223,7 @@ class Service:
     def _verify(
         self, method: str, path: str, route: RouteEntry, arrival: Arrival
     ) -> tuple[TransactionHeader, Signature]:
-        """Return the header with the timeout that applies here, or raise a ValueError that says why it is refused."""
+        """Verify the header and apply this service's timeout limit. Raise ValueError with the reason to reject it."""
         now = milliseconds(time.time())
         header, signature = verify_request(method, arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
 
@@ -227,7 +234,7 @@ class Service:
                 f"routers disagree about the path {normalize(path)}, so its route is unknown: send it without the "
                 "segments '.' and '..'"
             )
-        if not route.incoming and not header.end:  # the hold's route may accept only POST
+        if not route.incoming and not header.end:  # OPTIONS must be able to end a hold on a POST-only route
             raise ValueError(_takes_no_part(method, path))
         if header.serializable and not header.end:
             check_route(route.options, method, normalize(path))
@@ -243,7 +250,7 @@ class Service:
             return self._holders[os.getpid()]
 
     def _route(self, method: str, path: str) -> RouteEntry:
-        methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers give HEAD to a GET handler
+        methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers send HEAD to GET handlers
         for wanted, pattern, route in self._routes:
             if wanted in methods and any(fnmatchcase(normalize(path) + end, pattern) for end in ("", "/")):
                 return route
@@ -252,7 +259,7 @@ class Service:
 
 @dataclass
 class _Admission:
-    """A verified request on its way to the handler."""
+    """Dispatches a verified request: without a hold, into a new or existing hold, or to another worker."""
 
     service: Service
     holder: Holder
@@ -277,7 +284,7 @@ class _Admission:
                     "this service has max holds 0: raise its option max_holds. If another service or the caller uses "
                     f"the same database, that does not help: {INDEPENDENT_CALLS}"
                 )
-            if ticket == BUSY:  # the hold is serving the request that waits for this one
+            if ticket == BUSY:  # the hold is occupied by the request that is waiting for this call
                 return await self._without_hold(
                     f"this is a call-back to {name}, which is waiting for it and cannot share its transaction. Pass "
                     f"the data with the call, or call after the response. Otherwise: {INDEPENDENT_CALLS}"
@@ -322,7 +329,8 @@ class _Admission:
             request.state.forbid(f"this service cannot hold, because {obstacle}")
             return await self._answer(request)
 
-        # Workers that all spent their threads on new holds could not pass on the calls of the hold that they wait for.
+        # Reserve a thread for forwarding. If every worker used all its threads for new holds, none could forward calls
+        # to the hold whose locks they are waiting for.
         worker = self.arrival._worker
         threads = max(2, self._threads - 1) if worker and worker.blocks else self._threads
         if self.service._stopping or not self.holder.budget.admit_hold(self.signature, threads):
@@ -353,7 +361,7 @@ class _Admission:
 
     async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
         request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
-        if not hold:  # a new branch would not see the earlier calls
+        if not hold:  # a new branch would not see the work of the earlier calls
             request.state.fail(lost_hold("the service has rolled back the earlier calls of this transaction"))
             return await self._answer(request)
 
@@ -402,7 +410,8 @@ class _Admission:
                 421, "another replica holds the work of this transaction: send the request again", elsewhere
             )
 
-        # This thread waits as long as the holder's handler waits for a lock. But the end of a hold frees locks.
+        # Forwarding blocks this thread while the holder's handler waits for locks, so it counts against the budget. A
+        # request that ends a hold is exempt, because it leads to locks being released.
         may_starve_holds = worker.blocks and not self.header.end
         if may_starve_holds and not budget.admit_request(self.signature, self._threads, other_worker_holds=True):
             return await self._busy()
@@ -424,6 +433,6 @@ class _Admission:
         return text_reply(429, problem, self.signature.sign_response("busy"))
 
     async def _read_body(self) -> bytes:
-        """A server may reset a connection with an unread body, and the caller would then miss the reply."""
+        """Read the body. A server may reset a connection with unread data, so that the caller misses the reply."""
         body: bytes = await resolve(self.arrival.read_body())
         return body

@@ -1,4 +1,4 @@
-"""Whether test mode is on. ``concordat.testing`` turns it on."""
+"""The process-wide state of test mode, which ``concordat.testing`` enables."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ class Mode:
 
     force_retry: bool
     payloads: list[tuple[str, Any]] = field(default_factory=list)
-    """The participant and the payload of each submitted branch that has committed, in order."""
+    """The (participant, payload) pairs of all committed transactions, in order."""
     _committed_ids: set[str] = field(default_factory=set, init=False, repr=False)
 
 
-# This is no context variable, because a test client may run the application in another thread.
+# A global rather than a context variable, because a test client may run the application on another thread.
 active: Mode | None = None

@@ -25,7 +25,7 @@ class Warnings:
         self._first: dict[tuple[str, object], object] = {}
 
     def log_once(self, warning: str, place: object, subject: str, id: str) -> None:
-        """The warning has a %s for the subject, and one for the transaction's id."""
+        """Log a warning once per ``place``. ``warning`` is a format string that takes ``subject`` and ``id``."""
         mark = object()
-        if self._first.setdefault((warning, place), mark) is mark:  # atomic, unlike a test and an insertion
+        if self._first.setdefault((warning, place), mark) is mark:  # atomic, unlike a separate check and insert
             logger.warning(warning, subject, id)

@@ -1,4 +1,4 @@
-"""What travels between processes: names, signed headers, failures, and the errors that stand for them.
+"""The formats exchanged between processes: names, signed headers, and failures with their exception classes.
 
-``signing`` signs and verifies the two headers.
+Start with ``signing``, which signs and verifies the request and response headers.
 """

@@ -1,4 +1,4 @@
-"""The calls of a request, for the report of a rollback (L14) and the advice after a second call (L3)."""
+"""Records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors (L3)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class LoggedCall:
 
     def __init__(self, host: str) -> None:
         self.host = host
-        self.status = 0  # until there is a response
+        self.status = 0  # 0 until a response arrives
         self.header = _NO_HEADER
         self.begun = time.monotonic()
         self.ended: float | None = None
@@ -35,24 +35,24 @@ class LoggedCall:
 
     @property
     def lost_response(self) -> bool:
-        """Whether the service may have done work of which the sender has heard nothing."""
+        """Whether the response was lost, so that the service may have done work without the sender's knowledge."""
         return self.ended is not None and self.header is _NO_HEADER and self.status in (0, 502, 503, 504)
 
     @property
     def may_hide_branch(self) -> bool:
-        """Whether it may have left a branch in a database that its response does not name."""
+        """Whether the call may have left a branch in a database that its response does not mention."""
         return not self.header.leaf or bool(self.header.tickets)
 
     def has_used(self, participant: str) -> bool:
-        """Return whether it has returned a receipt or a protected read of the participant."""
+        """Return whether the response reported a receipt or a protected read for the participant."""
         return f" {participant}=" in self.header.value or participant in self.header.reads
 
 
 class CallLog:
-    """No outcome depends on it."""
+    """The outgoing calls of one request. The log is purely diagnostic, and never affects a transaction's outcome."""
 
     def __init__(self) -> None:
-        self.calls: list[LoggedCall] = []  # in the order in which they began
+        self.calls: list[LoggedCall] = []  # ordered by start time
 
     @contextmanager
     def record(self, host: str) -> Iterator[LoggedCall]:
@@ -66,11 +66,11 @@ class CallLog:
     def advice_after_second_call(
         self, second: LoggedCall, participant: str, *, in_caller: bool, asked_to_hold: bool, used_pool: bool
     ) -> str:
-        """Return the remedy for the second call that a response reports, or "" if the log does not show its cause."""
+        """Return advice for a second-call failure, or "" if the log does not reveal the cause."""
         others = [call for call in self.calls if call is not second]
 
         if first := next((call for call in others if call.has_used(participant)), None):
-            # Only the service knows why it has not used a hold.
+            # If a hold was requested, only the service knows why it did not use one.
             return "" if asked_to_hold else _advice_for_pair(first.header, second.header)
         if any(call.host == second.host and call.lost_response for call in others):
             return REPEATED
@@ -81,15 +81,19 @@ class CallLog:
         return REPEATED_OR_SHARED if used_pool or any(call.may_hide_branch for call in others) else REPEATED
 
     def advice_after_protected_read(self, participant: str) -> str:
-        """Return the remedy for a read and a write in two database transactions."""
+        """Return advice for a protected read and a write that ran in separate database transactions."""
         headers = [call.header for call in self.calls if call.has_used(participant)]
-        if len(headers) < 2:  # the request itself has read or written
+        if len(headers) < 2:  # this request did the read or the write itself
             return SAME_DATABASE
         return _advice_for_pair(headers[0], headers[-1])
 
 
 def _advice_for_pair(first: ReceiptsHeader, second: ReceiptsHeader) -> str:
-    """Two names prove a shared database only for leaves. Others may have called one third service, which can hold."""
+    """Return advice for two calls that used the same database.
+
+    Different service names prove that two services share the database only if neither made calls of its own. Otherwise
+    both may have called the same third service, in which case a hold solves the problem.
+    """
     if first.leaf and second.leaf and first.service != second.service:
         return (
             f"the services {first.service} and {second.service} use the same database, and a hold cannot join them: "

@@ -1,8 +1,8 @@
-"""The errors that the application sees."""
+"""The exceptions that the library raises to the application."""
 
 from __future__ import annotations
 
-# Ends every error that a background job can get.
+# Appended to every error message that a background job can receive.
 JOB_ADVICE = (
     "For a background job, use concordat.after_commit or a job queue in the database, because the request's rows are "
     "not visible before the commit; only the queue survives a crash (see docs/guides/job-queues.md). Use "
@@ -11,9 +11,9 @@ JOB_ADVICE = (
 
 
 class Error(Exception):
-    """The base class of this library's errors. ``id`` is that of the transaction, if there is one.
+    """The base class of the library's exceptions. ``id`` is the transaction id, or None if there is no transaction.
 
-    The cause and remedy of each message are in
+    For the cause of each error message and how to fix it, see
     https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
     """
 
@@ -23,42 +23,53 @@ class Error(Exception):
 
 
 class ConflictError(Error):
-    """A lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster has refused.
+    """The transaction was rolled back because of a conflict, and may succeed if retried.
 
-    A caller gets this when no retry is left.
+    A conflict is a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster refused.
+    The caller receives this error once it has no retries left.
     """
 
 
 class SecondCallError(Error):
-    """The run has a branch in that database already, whose work a second one could not see. It is rolled back."""
+    """The transaction tried to open a second branch in the same database, and is rolled back.
+
+    The second branch would not have seen the first branch's writes.
+    """
 
 
 class MissingReceiptError(Error):
-    """A call succeeded without valid receipts, so its work may have been committed alone. The rest is rolled back."""
+    """A call succeeded without returning valid receipts, so its work may have committed outside the transaction.
+
+    The rest of the transaction is rolled back.
+    """
 
 
 class RollbackOnlyError(Error):
-    """Something forbids the commit, and the run is rolled back. The message says what."""
+    """The transaction is not allowed to commit, and is rolled back. The message gives the reason."""
 
 
 class RunTimeoutError(Error, TimeoutError):
-    """The run has exceeded its timeout or the caller's deadline. It is rolled back."""
+    """The run exceeded its timeout or the caller's deadline, and is rolled back."""
 
 
 class NoTransactionError(Error):
-    """The work requires a transaction and has none, or the request has ended."""
+    """The operation requires a transaction, but none is active or the request has already ended."""
 
 
 class AlreadyCommittedError(Error):
-    """Another call has committed the chosen id."""
+    """A transaction with the same id (the idempotency key) has already committed."""
 
 
 class UnknownOutcomeError(Error):
-    """The transaction commits or rolls back completely, and ``Client.get(error.id)`` tells which.
+    """The caller could not determine whether the transaction committed.
 
-    That holds if ``reason`` is empty. If it starts with HEURISTIC, a branch was lost or settled by hand: the work may
-    be done in part, and an operator must check the data. If it is ONE_PHASE, the answer to a one-phase commit was lost:
-    the cluster has no record, so only the data tell.
+    What to do next depends on ``reason``:
+
+    - Empty: the transaction still commits or rolls back atomically. Call ``Client.get(error.id)`` for the outcome.
+    - Starts with HEURISTIC: a branch was lost or settled by hand. The transaction may have committed only in part, and
+      an operator must check the data.
+    - ONE_PHASE: the response to a one-phase commit was lost. The cluster has no record of the transaction, so check the
+      data to see whether it committed.
     """
 
     def __init__(self, message: str, id: str | None = None, reason: str = "") -> None:
@@ -67,7 +78,7 @@ class UnknownOutcomeError(Error):
 
 
 class AbortedError(Error):
-    """The cluster logged ABORT, with a ``code`` and the ``participant`` that caused it, if any."""
+    """The cluster decided to abort. ``code`` is the reason, and ``participant`` is its source, if any."""
 
     def __init__(self, message: str, id: str | None = None, code: str = "", participant: str = "") -> None:
         super().__init__(message, id)
@@ -76,7 +87,10 @@ class AbortedError(Error):
 
 
 class ClusterError(Error):
-    """A node has refused or none has answered, and nothing was committed. ``reason`` and ``details`` are the node's."""
+    """A node rejected the request, or no node responded. Nothing was committed.
+
+    ``reason`` and ``details`` come from the node's error response, and are empty if there was none.
+    """
 
     def __init__(self, message: str, id: str | None = None, details: dict[str, str] | None = None) -> None:
         super().__init__(message, id)

@@ -1,4 +1,4 @@
-"""Why a run cannot commit, and how a service tells its caller, and a caller the cluster."""
+"""The reasons why a run cannot commit, and how they are reported to the caller and to the cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .response import ReceiptsHeader
 
 LOCK_TIMEOUT: Final = "lock-timeout"
 
-# Advice in the message about a second call.
+# Advice to include in second-call error messages.
 INDEPENDENT_CALLS: Final = (
     "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, "
     "and can lose updates; only if they share no rows and the transaction is not serializable, declare both "
@@ -21,7 +21,7 @@ SAME_DATABASE: Final = (
     "two services, or a service and the caller, use the same database, and a hold cannot join them: "
     f"{INDEPENDENT_CALLS}"
 )
-# A request that was not asked to hold cannot tell which service has made the first call.
+# Unless it was asked to hold, a service cannot tell which service received the first call.
 HOLD_OR_INDEPENDENT: Final = (
     "if both calls go to one service, set the option hold on the caller's transaction (hold=True); every service on "
     "the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not "
@@ -43,7 +43,8 @@ TWO_ENGINES = (
     "if this request reaches the database through two engines or aliases, such as a sync and an async one, use only one"
 )
 
-# The failures, the gravest last, as a service reports them to its caller and a caller to the cluster.
+# The kinds of failure, from least to most severe. Each maps to its name in a service's response header and its name in
+# the caller's report to the cluster.
 _FAILURES: dict[type[Error], tuple[str, str]] = {
     ConflictError: ("conflict", "OTHER_CONFLICT"),
     SecondCallError: ("second-call", "SECOND_CALL"),
@@ -61,13 +62,13 @@ CONFLICT_KINDS: Final = {
 
 @dataclass
 class Failure:
-    """Why a run cannot commit."""
+    """The reason why a run cannot commit."""
 
     kind: type[Error]
     message: str
     cause: BaseException | None = None
     conflict: str = ""  # one of CONFLICT_KINDS, if known
-    participant: str = ""  # where it has happened, if known
+    participant: str = ""  # where the failure occurred, if known
 
     @property
     def is_lock_timeout(self) -> bool:
@@ -88,9 +89,10 @@ class Failure:
         return CONFLICT_KINDS.get(self.conflict, _FAILURES[self.kind][1])
 
     def for_later_work(self) -> Failure:
-        """Return the failure that refuses further work. It omits the database's error for a conflict.
+        """Return the failure to raise when the application attempts more work in the failed run.
 
-        A handler that retries its local transaction after a serialization failure would otherwise never stop.
+        For a conflict, the original database error is omitted. Otherwise a handler that retries its local transaction
+        after every serialization failure would loop forever.
         """
         if self.kind is not ConflictError or not self.cause:
             return self

@@ -1,4 +1,4 @@
-"""The forms of names, and the limits that all libraries share."""
+"""The syntax of names, and the limits shared by the libraries for all languages."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import secrets
 import string
 from typing import Final
 
-# A name of one of these forms is safe in a SQL literal.
+# A name that matches one of these patterns is safe to embed in a SQL literal.
 ID: Final = r"(?!\.+(?::|$))[A-Za-z0-9._-]{1,48}"
 PARTICIPANT: Final = r"[a-z0-9-]{1,64}"
 
 SERVICE_NAME: Final = r"[A-Za-z0-9._-]{1,64}"
-Tickets = dict[str, str]  # from the name of a service to HOLDER.STEP, BUSY or DONE
+Tickets = dict[str, str]  # maps a service name to HOLDER.STEP, BUSY or DONE
 BUSY: Final = "busy"
 DONE: Final = "done"
 

@@ -1,13 +1,13 @@
-"""The reason of a failure or refusal, which a service tells its caller."""
+"""Encodes the human-readable reason that a service sends to its caller with a failure or refusal."""
 
 import re
 from typing import Final
 
-MAX_REASON: Final = 1000  # the most characters that a service can put into its caller's error
+MAX_REASON: Final = 1000  # the maximum number of characters that a service can add to its caller's error message
 
 
 def printable(text: str) -> str:
-    """Make a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length."""
+    """Sanitize text for headers, logs and terminals, by reducing it to one bounded line of printable ASCII."""
     return re.sub("[^!-~]+", " ", text).strip()[:MAX_REASON].strip()
 
 

@@ -1,4 +1,4 @@
-"""The responses that a service's library sends by itself."""
+"""Responses that the library generates itself, in place of the application's handler."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class Reply:
     headers: list[tuple[str, str]]
     body: bytes
     callbacks_done: Future[None] | None = None
-    """As in IncomingRequest, if this request has prepared a hold."""
+    """Set only if this request prepared a hold. See ``IncomingRequest.callbacks_done``."""
 
 
 def transaction_headers(receipts: str) -> list[tuple[str, str]]:
-    """A response may show data that never commits, so no cache may store it."""
+    """Return the response headers. Caching is disabled, because the response may contain data that never commits."""
     return [(RECEIPTS_HEADER, receipts), ("Cache-Control", "no-store")]
 
 

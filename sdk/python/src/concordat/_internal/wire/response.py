@@ -1,4 +1,4 @@
-"""What a service answers in the header Concordat-Receipts."""
+"""Formats and parses the Concordat-Receipts response header."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .ticket import format_tickets, parse_tickets
 
 @dataclass(frozen=True)
 class ReceiptsHeader:
-    """The header of a response, without its signature."""
+    """The contents of a Concordat-Receipts header, without the signature."""
 
     value: str
     reads: Sequence[str] = ()
@@ -22,14 +22,14 @@ class ReceiptsHeader:
     tickets: Tickets = field(default_factory=dict)
     read_only: bool = False
     unavailable: bool = False
-    reason: str = ""  # of a failure or refusal; only for people to read
-    serializable: bool = False  # the receipts and tickets cover all that the request has read (L17)
-    service: str = ""  # the name of the service that answers
-    leaf: bool = False  # that service has made no call, and has used at most one pool
+    reason: str = ""  # the human-readable reason for a failure or refusal
+    serializable: bool = False  # the receipts and tickets cover everything that the request read (L17)
+    service: str = ""  # the name of the responding service
+    leaf: bool = False  # the service made no calls of its own, and used at most one pool
 
     @property
     def has_writes(self) -> bool:
-        """Whether it has receipts, or tickets that count as those do: only if the call succeeds."""
+        """Whether the header carries receipts, or tickets that are not read-only. Both count only on success."""
         return self.value != "none" or (bool(self.tickets) and not self.read_only)
 
     def __str__(self) -> str:
@@ -50,7 +50,7 @@ class ReceiptsHeader:
 
     @staticmethod
     def parse(text: str | None) -> ReceiptsHeader | None:
-        """Return None if it is missing or malformed."""
+        """Parse a header value. Return None if it is missing or malformed."""
         if text is None:
             return None
         value, *parameters = text.split(";")
@@ -81,7 +81,7 @@ class ReceiptsHeader:
         )
 
     def receipts(self, request: TransactionHeader) -> list[str] | None:
-        """Return None unless the value is a complete list of receipts of that run."""
+        """Return the receipts, or None if the list is incomplete or does not belong to the request's run."""
         if self.value == "none":
             return []
 

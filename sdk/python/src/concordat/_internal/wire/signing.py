@@ -1,4 +1,7 @@
-"""The two signed headers. The sender of the first decides whether a request's writes commit."""
+"""Signs and verifies the request and response headers.
+
+Authentication is essential, because the sender of the request header decides whether the request's writes commit.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ _PARAMETERS = {
 
 
 def load_keys(keys: Sequence[str] | None) -> list[str]:
-    """Check the keys of an option. Without the option, they come from the environment."""
+    """Validate and return the ``signing_keys`` option. If it is None, read the keys from the environment."""
     if isinstance(keys, str):
         raise TypeError("signing_keys is a list of keys, not a string")
     if keys is None:
@@ -53,7 +56,10 @@ def _split(header: str) -> tuple[str, str] | None:
 
 @dataclass(frozen=True, eq=False)
 class Signature:
-    """The signature of one request. That of the response covers it, so no response can be replayed for another call."""
+    """A request's signature.
+
+    It is included in the response's signature, so a response cannot be replayed for another call.
+    """
 
     key: str = field(repr=False)
     digest: str
@@ -62,25 +68,28 @@ class Signature:
         return f"{value};sig={_sign(self.key, 'concordat-response', self.digest, value)}"
 
     def verify_response(self, header: str) -> str | None:
-        """Return the value without its signature, or None if that is missing or wrong."""
+        """Return the header value without its signature, or None if the signature is missing or invalid."""
         parts = _split(header)
         return parts[0] if parts and hmac.compare_digest(self.sign_response(parts[0]), header) else None
 
 
 @dataclass(frozen=True)
 class TransactionHeader:
+    """The contents of a Concordat-Transaction request header."""
+
     id: str
     run: str
     timeout_ms: int
     lock_timeout_ms: int
-    expires_ms: int  # since 1970, by the caller's clock
-    tickets: Tickets | None = None  # None unless the run holds
+    expires_ms: int  # Unix time, according to the caller's clock
+    tickets: Tickets | None = None  # None unless the run uses holds
     end: str = ""  # "prepare" or "drop" in the request that ends a hold
-    no_redirect: bool = False  # the sender's client could follow a redirect unseen; this library never sends it
+    # The sender's HTTP client may follow redirects without its library noticing. This library never sends the flag.
+    no_redirect: bool = False
     serializable: bool = False  # the caller has asked for a transaction that is serializable across databases (L17)
 
     def sign(self, key: str, method: str) -> tuple[str, Signature]:
-        """Return the header's value for a new call. It is valid only with this HTTP method."""
+        """Return the header value and signature for a new call. They are valid only with the given HTTP method."""
         value = (
             f"{self.id}:{self.run};timeout={self.timeout_ms};lock-timeout={self.lock_timeout_ms}"
             f";expires={self.expires_ms};call={random_name(16)}"
@@ -96,12 +105,12 @@ class TransactionHeader:
         return f"{value};sig={digest}", Signature(key, digest)
 
     def valid_for(self, now_ms: int) -> float:
-        """Return the seconds until services refuse the header."""
+        """Return the number of seconds until services reject the header as expired."""
         return (self.expires_ms - now_ms) / 1000 + CLOCK_SKEW
 
 
 def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) -> tuple[TransactionHeader, Signature]:
-    """Parse a transaction header, or raise a ValueError that tells its sender what to do."""
+    """Verify and parse a transaction header. If it is invalid, raise a ValueError with advice for the sender."""
     advice = f"give the caller and this service the same {KEYS_VARIABLE}"
     if not keys:
         raise ValueError(f"this service has no signing key: {advice}")
@@ -111,7 +120,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
         raise ValueError(f"the header {TRANSACTION_HEADER} is malformed or unsigned: {advice}")
     signed, digest = parts
 
-    # Repeated headers arrive joined by commas, which no signature covers.
+    # Repeated headers arrive joined by commas, so they fail the signature check.
     message = "concordat-request", method, signed
     key = next((key for key in keys if hmac.compare_digest(_sign(key, *message), digest)), None)
     if key is None:

@@ -1,4 +1,4 @@
-"""The tickets of holds, as both headers list them."""
+"""Formats and parses the list of hold tickets, which appears in both the request and the response header."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def format_tickets(tickets: Tickets) -> str:
 
 
 def parse_tickets(text: str) -> Tickets | None:
-    """Return None if the list is malformed."""
+    """Parse a list of tickets. Return None if it is malformed."""
     tickets: Tickets = {}
     for item in text.split("+") if text else ():
         match = re.fullmatch(rf"({SERVICE_NAME})@({BUSY}|{DONE}|[A-Za-z0-9]{{16}}\.[A-Za-z0-9]{{16}})", item)

@@ -1,4 +1,4 @@
-"""Spans for OpenTelemetry (L15). Without that package, everything here does nothing."""
+"""OpenTelemetry tracing (L15). Everything here is a no-op if OpenTelemetry is not installed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if _INSTALLED:
 
 
 class Span:
-    """A child of the current span, or else of the one in the headers of an incoming request."""
+    """A span whose parent is the current span or, failing that, the span named in the incoming request's headers."""
 
     def __init__(self, name: str, headers: Mapping[str, str] | None = None) -> None:
         self._span = None
@@ -24,7 +24,7 @@ class Span:
     def current(self) -> AbstractContextManager[object]:
         if self._span is None:
             return nullcontext()
-        # The message of an exception may contain the application's data.
+        # Do not record exceptions, because their messages may contain application data.
         return trace.use_span(self._span, record_exception=False, set_status_on_exception=False)
 
     def end(self, failed: bool, **attributes: str | int) -> None:
@@ -37,7 +37,7 @@ class Span:
 
 
 def missing_trace_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return the headers of the current context, except those that the application's instrumentation has added."""
+    """Return the trace propagation headers that the application's own instrumentation has not already added."""
     carrier: dict[str, str] = {}
     if _INSTALLED:
         propagate.inject(carrier)

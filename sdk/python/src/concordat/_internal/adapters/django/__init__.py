@@ -1,4 +1,4 @@
-"""Django: the branch takes over the connection of its thread, and a middleware serves its requests."""
+"""The Django adapter. A branch borrows the thread's database connection, and middleware handles incoming requests."""
 
 from .. import versions
 

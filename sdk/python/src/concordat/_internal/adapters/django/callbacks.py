@@ -1,4 +1,4 @@
-"""What Django keeps for the thread or task of a request, and a callback needs after the response."""
+"""Carries Django's per-request state over to callbacks that run after the response."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ...runtime import Callback, resolve
 
 @dataclass(frozen=True)
 class _RequestSettings:
-    """Django keeps these in asgiref's Local. That hides them from other threads, even in a copy of the context."""
+    """State that Django stores in asgiref's Local, which other threads cannot see even in a copied context."""
 
     language: str | None
     zone: tzinfo | None
@@ -27,7 +27,7 @@ class _RequestSettings:
 
     @classmethod
     def current(cls) -> _RequestSettings:
-        zone = timezone.get_current_timezone() if settings.TIME_ZONE else None  # Django would raise for None
+        zone = timezone.get_current_timezone() if settings.TIME_ZONE else None  # Django raises if TIME_ZONE is None
         return cls(translation.get_language(), zone, get_script_prefix(), get_urlconf())
 
     @contextmanager
@@ -46,8 +46,8 @@ class _RequestSettings:
 
 
 def with_request_settings(callback: Callback) -> Callback:
-    """Give a callback the present language, time zone and URLs, as it needs them to render a mail."""
-    if not apps.ready:  # translations need the applications
+    """Wrap a callback to run with the current language, time zone and URL configuration, as when rendering email."""
+    if not apps.ready:  # translations require the app registry
         return callback
     of_request = _RequestSettings.current()
 

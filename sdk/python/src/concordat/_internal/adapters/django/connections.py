@@ -1,17 +1,20 @@
-"""The branch takes over the connection of Django's thread.
+"""Lets a branch borrow the database connection of the current Django thread.
 
-``django.db.connections`` gives each thread a DatabaseWrapper, on which extensions keep a tenant or a schema. So a run
-uses that same object. Only its driver connection and the state of its transaction are exchanged:
+``django.db.connections`` gives each thread a DatabaseWrapper, on which extensions may store a tenant or a schema. A run
+therefore uses that same wrapper, and swaps out only its driver connection and its transaction state:
 
-- The wrapper *lends* its driver connection, with the session's settings, to the branch, and gets it back afterwards.
-- In the context of a run, it has a second transaction state, whose connection turns transactions into savepoints.
-- Other work of the thread, as in ``concordat.outside()``, sees the first state, and opens a connection if it needs one.
+- The wrapper *lends* its driver connection, including the session's settings, to the branch, and gets it back
+  afterwards.
+- Inside a run, the wrapper exposes a second transaction state, whose connection turns transactions into savepoints.
+- Other work on the thread, such as code in ``concordat.outside()``, sees the original state, and opens another
+  connection if it needs one.
 
-A lent connection belongs to no thread. If the wrapper is closed meanwhile, the loan is *detached*: the branch goes on,
-and closes the connection when it ends. A branch that may be held is detached from the start, because the thread
-serves other requests between its calls.
+A lent connection is not tied to any thread. If the wrapper is closed during the loan, the loan is *detached*: the
+branch continues, and closes the connection when it ends. The loan for a hold is detached from the start, because the
+thread serves other requests between the hold's calls.
 
-Django has no hook for this other than ENGINE, which extensions need for themselves. So each wrapper gets a mixin.
+Django's only hook for this is the ENGINE setting, which extensions need for themselves. The library instead adds a
+mixin to each wrapper's class.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ from .rollback import RollbackHooks
 from .session import FirstSession, SessionChanges
 
 _DIALECTS: dict[str, Dialect] = {"postgresql": POSTGRES, "mysql": MYSQL}
-_ROLLBACK_IS_WANTED = "rollback_is_wanted"  # in a run's state of a wrapper: the application has called set_rollback
+_ROLLBACK_IS_WANTED = "rollback_is_wanted"  # a key in a wrapper's per-run state, set by set_rollback
 
 
 def install() -> None:
@@ -63,12 +66,12 @@ def install() -> None:
 
 
 def check_databases() -> None:
-    """Raise ImproperlyConfigured for a wrong option of a database, and outside test mode for an unsupported one."""
+    """Raise ImproperlyConfigured if a database has invalid options or, except in test mode, is unsupported."""
     for alias, entry in connections.settings.items():
         if entry.get("CONCORDAT", {}).get("OUTSIDE") or entry["ENGINE"] == "django.db.backends.dummy":
             continue
 
-        # This wrapper does not connect, and is not kept: a server may still fork, or replace threads by greenlets.
+        # Use a throwaway wrapper that never connects, because the server may still fork or switch to greenlets.
         wrapper: Any = connections.create_connection(alias)
         try:
             database = _Alias(wrapper)
@@ -88,7 +91,10 @@ def _refusal(alias: str) -> str:
 
 
 def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
-    """Outside a run, give a callback to the atomic block around this code: of several, to the latest transaction."""
+    """Outside a run, attach a callback to the enclosing atomic block.
+
+    If several databases have one, use the transaction that began last.
+    """
     wrappers: Sequence[Any] = connections.all(initialized_only=True) if settings.configured else []
     in_atomic = [wrapper for wrapper in wrappers if isinstance(wrapper, _Mixin) and wrapper.in_atomic_block]
     if not in_atomic:
@@ -103,7 +109,11 @@ def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
 
 
 def _watch_atomic_blocks() -> None:
-    """A block that has caught an error of the ORM rolls back at its end, in every database, and raises nothing."""
+    """Patch ``atomic`` to detect silent rollbacks.
+
+    If code inside a block catches an ORM error, Django rolls the block back on exit without raising, whichever database
+    it uses.
+    """
     original = transaction.Atomic.__exit__
 
     @functools.wraps(original)
@@ -168,11 +178,11 @@ _Backend: Any = object
 
 
 class _Mixin(_Backend):  # type: ignore[misc]
-    """Outside a run, each method does what the backend's does."""
+    """Added to each DatabaseWrapper. Outside a run, its methods behave like the backend's own."""
 
     connection: Any
 
-    def __init__(self, *args: Any, **options: Any) -> None:  # as in DatabaseWrapper.copy
+    def __init__(self, *args: Any, **options: Any) -> None:  # called by DatabaseWrapper.copy, for example
         with Bound(OUTSIDE):
             super().__init__(*args, **options)
         self._init_mixin()
@@ -181,7 +191,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         self._concordat_dialect = _DIALECTS.get(self.vendor, UNSUPPORTED)
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
-        self._last_request: Request | None = None  # that has used the session last
+        self._last_request: Request | None = None  # the request that last used the session
         self._session_changes = SessionChanges()
         self._pool_wait: float | None = None
         self._rollback_hooks = RollbackHooks()
@@ -212,7 +222,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
             request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
                 branch.lease.pooled.adapt(held, self)
-            except Exception as error:  # the handler must not catch it and go on with the first call's tenant
+            except Exception as error:  # fail the run, or the handler could continue with the first call's tenant
                 raise request.state.forbid(
                     f"the held session could not be given this call's settings: {error}"
                 ) from error
@@ -231,7 +241,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
             return
 
         super().close()
-        with Bound(OUTSIDE):  # a thread that ends closes its connection only once
+        # Close the ordinary connection too, because a thread that is exiting calls close only once.
+        with Bound(OUTSIDE):
             if not self.in_atomic_block:
                 self.close()
 
@@ -260,7 +271,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         return super().temporary_connection()
 
     def set_autocommit(self, autocommit: bool, *args: Any, **options: Any) -> None:
-        if current():  # without the option that makes SQLite send BEGIN
+        if current():  # drop the argument that makes SQLite send BEGIN
             super().set_autocommit(autocommit)
         else:
             ended, self._rollback_hooks = self._rollback_hooks, RollbackHooks()
@@ -285,7 +296,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
     def _before_block_ends(self, raised: bool) -> None:
         is_outermost = not self.savepoint_ids
         savepoint = None if is_outermost else self.savepoint_ids[-1]
-        if not is_outermost and not savepoint:  # it leaves the rollback to a block further out
+        if not is_outermost and not savepoint:  # a block without a savepoint leaves the rollback to an outer block
             return
 
         is_wanted = _state(self).pop(_ROLLBACK_IS_WANTED, False)
@@ -306,16 +317,16 @@ class _Mixin(_Backend):  # type: ignore[misc]
         return super().cursor(*args, **options)
 
     def chunked_cursor(self) -> Any:
-        if current():  # a cursor WITH HOLD could not be prepared
+        if current():  # a transaction with a WITH HOLD cursor cannot be prepared
             return self.cursor()
         self._notice_other_session()
         return super().chunked_cursor()
 
     def _notice_other_session(self) -> None:
-        """Make the backend forget what it has set in the session, as django-tenants remembers the search path.
+        """Clear the backend's cached session state, such as the search path that django-tenants remembers.
 
-        Between a run and other work, the session may have been exchanged or rolled back. A backend must forget in
-        ``close``, so call that on a state without a connection.
+        When the thread switches between a run and other work, the session may have been replaced or rolled back.
+        Backends must clear such caches in ``close``, so call it while the wrapper temporarily has no connection.
         """
         request = current()
         if request is self._last_request:
@@ -352,13 +363,17 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
 
 def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
-    """The run could not see that transaction's work, would wait for its locks, and would not roll back with it."""
+    """Fail the run if the wrapper is already in a transaction.
+
+    The run could not see that transaction's writes, would wait for its locks, and would not roll back with it.
+    """
     is_open = wrapper.in_atomic_block
     if wrapper.connection is not None:
         is_open = is_open or wrapper._concordat_dialect.is_in_transaction(wrapper.connection)
 
     if request.in_test_mode:
-        # A test may have one. But a block inside those of a TestCase is the application's, and fails in production.
+        # Allow a test's own transaction. An atomic block nested inside a TestCase's blocks belongs to the application,
+        # however, and would fail in production.
         of_test_case = [getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks]
         is_open = any(of_test_case) and not of_test_case[-1]
 
@@ -391,7 +406,7 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
 
 
 class _Loan:
-    """A wrapper's driver connection while a branch has it. The branch calls this as outside work."""
+    """The loan of a wrapper's driver connection to a branch. Its methods run outside the run's context."""
 
     def __init__(self, wrapper: _Mixin, database: _Alias, request: Request, wait: float) -> None:
         self._wrapper, self._database, self._request = wrapper, database, request
@@ -402,14 +417,14 @@ class _Loan:
         connection, self._session_changes = wrapper.connection, wrapper._session_changes
 
         if request.in_test_mode and (wrapper.in_atomic_block or database.dialect is UNSUPPORTED):
-            # Another connection would not see the test's transaction, or its database in memory.
+            # Share the connection, because another one would not see the test's transaction or in-memory database.
             self.lease = Lease(connection, lambda: None, lambda: None, in_transaction=wrapper.in_atomic_block)
             return
 
         self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
         if request.hold:
             self.lease.pooled = FirstSession(wrapper, was_open)
-            if self._session_changes:  # the application would reset them on its thread's next connection
+            if self._session_changes:  # the application's reset would go to a different connection
                 self.lease.release = self._discard
 
         with wrapper._loan_lock:
@@ -418,10 +433,12 @@ class _Loan:
     def _give_back(self) -> None:
         wrapper, spare = self._wrapper, self.lease.connection
 
-        # A wrapper that has the lock is getting another connection, and may be waiting for the pool to have this one.
+        # Do not block. If the lock is taken, the wrapper is connecting, and may be waiting for this very connection to
+        # return to the pool.
         if wrapper._loan_lock.acquire(blocking=False):
             try:
-                # Outside work may have opened a second connection. Only the wrapper's thread knows that it is unused.
+                # Outside work may have opened a second connection. Only the wrapper's own thread can tell that it is
+                # idle.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
@@ -445,7 +462,7 @@ class _Loan:
 
 
 class _Alias(Database):
-    """An entry of DATABASES."""
+    """The Database for one entry in Django's DATABASES setting."""
 
     def __init__(self, wrapper: _Mixin) -> None:
         super().__init__(
@@ -487,7 +504,7 @@ class _Alias(Database):
     def discard(self, connection: Any) -> None:
         with suppress(Exception):
             connection.close()
-        with suppress(Exception):  # a pool must learn of it, but a driver may refuse to close twice
+        with suppress(Exception):  # the pool must be notified, but the driver may reject a second close
             self.close(connection)
 
     def _new_wrapper(self) -> _Mixin:
@@ -506,7 +523,7 @@ def _database(wrapper: _Mixin) -> _Alias:
 
 
 class _ImpatientPool:
-    """psycopg's pool with a shorter timeout."""
+    """Wraps psycopg's connection pool to apply a shorter checkout timeout."""
 
     def __init__(self, pool: Any, wait: float) -> None:
         self._pool = pool
@@ -525,7 +542,7 @@ class _ImpatientPool:
 
 
 def _with_wrappers_of_this_thread(callback: Callback) -> Callback:
-    """Let a callback that runs in another thread use this thread's tenant, on connections of its own."""
+    """Wrap a callback so that, on another thread, it uses new connections with this thread's tenant."""
     thread, request = threading.current_thread(), current()
     if not settings.configured or (request and request.in_test_mode) or inspect.iscoroutinefunction(callback):
         return callback
@@ -550,13 +567,13 @@ def _with_wrappers_of_this_thread(callback: Callback) -> Callback:
 
 
 def _copy(backend: Any, attributes: dict[str, Any]) -> Any:
-    """Return a wrapper without a connection that has what a backend or an extension has added to another."""
+    """Clone a wrapper without its connection, keeping any attributes that a backend or extension has added."""
     wrapper = backend.__new__(backend)
     vars(wrapper).update({name: value for name, value in attributes.items() if not inspect.isroutine(value)})
-    vars(wrapper).pop("wrap_database_errors", None)  # like those routines, it refers to the other wrapper
+    vars(wrapper).pop("wrap_database_errors", None)  # like the methods above, it is bound to the original wrapper
 
     BaseDatabaseWrapper.__init__(wrapper, attributes["settings_dict"], attributes["alias"])
     if isinstance(wrapper, _Mixin):
         wrapper._init_mixin()
-    wrapper.close()  # the backend forgets what it has set in the other's session
+    wrapper.close()  # makes the backend clear the session state that it cached for the original
     return wrapper

@@ -1,4 +1,4 @@
-"""Incoming requests."""
+"""Django middleware that lets incoming requests join transactions."""
 
 from __future__ import annotations
 
@@ -34,12 +34,13 @@ Context = Callable[[], AbstractContextManager[None]]
 
 
 class Middleware:
-    """Let the routes that the settings name take part in their callers' transactions. The others refuse them.
+    """Lets the configured routes join their callers' transactions. Other routes reject them.
 
-    The setting CONCORDAT_SERVICE is a dictionary of ``concordat.adapters.ServiceOptions``.
-    A StreamingHttpResponse is prepared before its first part, and its statements fail.
+    Configure it with the CONCORDAT_SERVICE setting, a dictionary of ``concordat.adapters.ServiceOptions``. Except in
+    test mode, the server fails to start if the signing key is missing or a database is unsupported.
 
-    Except in test mode, the server does not start without a key, or with a database that cannot take part.
+    With a StreamingHttpResponse, the transaction is prepared before the first chunk is sent, so any database statement
+    made while streaming fails.
     """
 
     sync_capable = True
@@ -104,9 +105,9 @@ class Middleware:
     def _arrival(self, request: HttpRequest) -> Arrival | None:
         if not Arrival.has_header(request.scope if isinstance(request, ASGIRequest) else request.META):
             return None
-        _watch_rest_framework()  # not at the start, where it would change the order of the application's imports
+        _watch_rest_framework()  # doing this at startup would change the application's import order
 
-        if isinstance(request, ASGIRequest):  # Django starts a thread for each of these
+        if isinstance(request, ASGIRequest):  # Django starts a thread per ASGI request, so threads are unlimited
             loop = asyncio.get_running_loop() if self._async else async_to_sync(_server_loop)()
             arrival = Arrival.from_asgi(request.scope, request.read, _PassedASGIRequests(self), loop)
         else:
@@ -116,7 +117,7 @@ class Middleware:
         return arrival
 
     def _obstacle(self) -> str:
-        """Return why the order of MIDDLEWARE keeps the service from holding, if it does."""
+        """Return an explanation if the order of MIDDLEWARE prevents holds, or "" otherwise."""
         if [import_string(path) for path in settings.MIDDLEWARE[:1]] == [type(self)]:
             return ""
         return (
@@ -126,7 +127,7 @@ class Middleware:
 
 
 def _default_name() -> str:
-    # Another middleware may give each request its URLconf, and then the setting is not needed.
+    # ROOT_URLCONF may be missing if another middleware sets the URLconf for each request.
     return str(getattr(settings, "ROOT_URLCONF", "")).partition(".")[0]
 
 
@@ -145,7 +146,7 @@ async def _server_loop() -> asyncio.AbstractEventLoop:
 
 
 class _PassedWSGIRequests(WSGIHandler):
-    """Serves the requests that other workers pass on. It uses the existing middleware, because that has the holds."""
+    """Handles requests forwarded by other workers, using the existing middleware instance, which owns the holds."""
 
     def __init__(self, middleware: Middleware) -> None:
         self._middleware = middleware
@@ -171,7 +172,7 @@ class _PassedASGIRequests(ASGIHandler):
 
 @functools.cache
 def _watch_exceptions() -> None:
-    """Notice exceptions before Django turns them into responses."""
+    """Detect exceptions before Django turns them into responses."""
 
     def report(**signal: object) -> None:
         if error := sys.exc_info()[1]:
@@ -179,7 +180,7 @@ def _watch_exceptions() -> None:
 
     got_request_exception.connect(report, weak=False)
 
-    # If another middleware's process_exception answers, Django sends no signal, and does not ask the outer ones.
+    # If an inner middleware's process_exception returns a response, Django skips both the signal and our middleware.
     original = BaseHandler.process_exception_by_middleware
 
     @functools.wraps(original)
@@ -191,7 +192,10 @@ def _watch_exceptions() -> None:
 
 
 def _check_rest_framework() -> None:
-    """APIView.handle_exception is documented for all of version 3. Another may handle exceptions unseen."""
+    """Require Django REST framework 3.x, which documents APIView.handle_exception.
+
+    Other versions might handle exceptions without the library noticing.
+    """
     if importlib.util.find_spec("rest_framework"):
         version = importlib.import_module("rest_framework").VERSION
         if not version.startswith("3."):
@@ -215,7 +219,7 @@ def _watch_rest_framework() -> None:
 
 
 class _ReplyResponse(HttpResponse):
-    """It keeps repeated headers, such as the cookies in the response of another worker."""
+    """A response that preserves repeated headers, such as Set-Cookie in a response from another worker."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(reply.body, status=reply.status)
@@ -240,8 +244,9 @@ def _response(request: HttpRequest, reply: Reply) -> HttpResponse:
 
 
 def _delay_stop(request: HttpRequest, response: HttpResponseBase, callbacks_done: Future[None] | None) -> None:
-    # Django has no hook for a graceful stop, but an ASGI server waits for the request. The response is sent by then,
-    # and the thread is the request's own. A WSGI process waits when it exits.
+    # Django has no graceful shutdown hook, but an ASGI server waits for unfinished requests, so keep this one open
+    # until its callbacks are done. That is harmless: the response has been sent, and the request has its own thread. A
+    # WSGI process waits for callbacks at exit instead.
     if callbacks_done and isinstance(request, ASGIRequest):
         _after_close(response, callbacks_done.result)
 
@@ -251,7 +256,7 @@ def _finish(
 ) -> HttpResponseBase:
     if reply:
         replacement = _response(request, reply)
-        _after_close(replacement, response.close)  # it may have an open file
+        _after_close(replacement, response.close)  # the original response may have an open file
         return replacement
 
     _delay_stop(request, response, incoming.callbacks_done)
@@ -271,7 +276,7 @@ def _after_close(response: HttpResponseBase, action: Callable[[], object]) -> No
 
 
 def _stream_in(context: Context, response: HttpResponseBase) -> HttpResponseBase:
-    """The server reads a stream after the middleware has returned. That code needs the request's context."""
+    """Make a streamed body run in the request's context, although it is read after the middleware has returned."""
     if isinstance(response, StreamingHttpResponse) and getattr(response, "file_to_stream", None) is None:
         content: Any = response.streaming_content
         response.streaming_content = (_astream if response.is_async else _stream)(context, content)

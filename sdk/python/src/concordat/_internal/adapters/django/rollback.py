@@ -1,4 +1,4 @@
-"""The counterpart of ``on_commit`` that Django lacks. ``concordat.after_rollback`` needs it outside a run."""
+"""The rollback counterpart of Django's ``on_commit``, used by ``concordat.after_rollback`` outside a run."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ _positions = itertools.count()
 @dataclass
 class _Hook:
     callback: Callable[[], None]
-    savepoints: set[str | None]  # that were open
+    savepoints: set[str | None]  # the savepoints that were open when the hook was added
     undone: bool = False
 
 
 class RollbackHooks:
-    """Those of one transaction. Like Django's own hooks, they run when the connection is in autocommit mode again."""
+    """The rollback hooks of one transaction. Like Django's commit hooks, they run once autocommit is restored."""
 
     def __init__(self) -> None:
-        self.position = next(_positions)  # a later transaction has a higher one
+        self.position = next(_positions)  # orders transactions by when they began
         self._hooks: list[_Hook] = []
 
     def add(self, callback: Callable[[], None], savepoints: Iterable[str | None]) -> None:
         self._hooks.append(_Hook(callback, set(savepoints)))
 
     def note_rollback(self, savepoint: str | None = None) -> None:
-        """Note that the database has confirmed a rollback: to a savepoint, or else of the whole transaction."""
+        """Record a confirmed rollback to a savepoint or, if ``savepoint`` is None, of the whole transaction."""
         for hook in self._hooks:
             hook.undone |= savepoint is None or savepoint in hook.savepoints
 

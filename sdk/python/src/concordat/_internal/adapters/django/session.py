@@ -1,7 +1,7 @@
-"""Gives each call of a hold the settings that Django would have given its own connection (H3).
+"""Gives each call in a hold the session settings that it would have had on its own connection (H3).
 
-A receiver of connection_created or request_started, or a backend, may set a tenant before the branch begins. A later
-call uses the first call's connection, so it would have the first call's tenant.
+A database backend, or a receiver of the connection_created or request_started signal, may set a tenant before the
+branch begins. Later calls reuse the first call's connection, so without this module they would inherit its tenant.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from ...wire.errors import ConflictError
 from ...wire.failure import LOCK_TIMEOUT, Failure
 from ..dbapi import Connection
 
-# Every ordinary statement passes here, so most must be ruled out cheaply.
+# A cheap pre-filter, because every statement outside a run is checked.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
 _OF_DJANGO = ("SET SQL_AUTO_IS_NULL", "SET SESSION TRANSACTION ISOLATION", "SET foreign_key_checks", "SET TRANSACTION")
 
 
 @dataclass
 class SessionChanges:
-    """What statements outside a run have changed in the session of one connection."""
+    """The changes that statements outside a run have made to one connection's session."""
 
-    names: set[str] = field(default_factory=set)  # of PostgreSQL's settings
+    names: set[str] = field(default_factory=set)  # the PostgreSQL settings that were changed
     others: int = 0  # a hash of the statements whose effect cannot be read back
 
     def __bool__(self) -> bool:
         return bool(self.names or self.others)
 
     def note(self, text: Any, parameters: object, wrapper: Any) -> None:
-        sql = text.as_string(wrapper.connection) if hasattr(text, "as_string") else str(text)  # psycopg composes SQL
+        sql = text.as_string(wrapper.connection) if hasattr(text, "as_string") else str(text)  # psycopg's composed SQL
         may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
         if not may_change_session or sql.startswith(_OF_DJANGO):
             return
@@ -49,7 +49,7 @@ class SessionChanges:
 
 
 class FirstSession:
-    """The session with which a held branch has begun."""
+    """The session state with which a held branch began."""
 
     def __init__(self, wrapper: Any, was_open: bool) -> None:
         self.changes: SessionChanges = wrapper._session_changes
@@ -80,7 +80,7 @@ class FirstSession:
             self.changes or connection_created.has_listeners(type(wrapper)) or (was_open and wrapper._session_changes)
         )
 
-        # A function may have set a tenant on either connection before its call has joined the run.
+        # A stored function may have set a tenant on either connection before the call joined the run.
         of_functions = _listed_settings(held) if may_differ or was_open or self._was_open else []
         if not may_differ and not of_functions:  # the usual case, which needs no second connection
             return 0, {}
@@ -104,7 +104,7 @@ class FirstSession:
 
 
 def _listed_settings(held: Connection) -> list[str]:
-    """Return the settings that PostgreSQL's functions may change for the session."""
+    """Return the session settings that the database lists as being changed by stored functions."""
     if not held.branch.tracks_settings:
         return []
     with held.branch.lock:

@@ -1,4 +1,4 @@
-"""SQLAlchemy: a wrapped engine's pool hands out the branch's connection, and listeners watch its sessions."""
+"""The SQLAlchemy adapter. A wrapped engine's pool returns the branch's connection, and listeners track sessions."""
 
 from .. import versions
 

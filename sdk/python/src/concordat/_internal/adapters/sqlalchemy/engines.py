@@ -1,6 +1,7 @@
-"""In a run, the pool of a wrapped engine hands out the branch's connection.
+"""Makes a wrapped engine's pool return the branch's connection during a run.
 
-SQLAlchemy's events can watch a checkout, but not replace it. So the pool gets a subclass, which needs private parts.
+SQLAlchemy's events can observe a checkout but cannot replace it. The library therefore gives the pool a subclass, which
+relies on SQLAlchemy internals.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 EngineT = TypeVar("EngineT", "Engine", "AsyncEngine")
 
-# The library must know a driver's errors and transactions.
+# The supported drivers. The library depends on how each one reports errors and manages transactions.
 _DRIVERS: dict[str, Dialect] = {
     "psycopg": POSTGRES,
     "psycopg2": POSTGRES,
@@ -62,16 +63,20 @@ _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float(
 def wrap(
     engine: EngineT, *, participant: str | None = None, strict: bool = False, delay_commit_listeners: bool | None = None
 ) -> EngineT:
-    """Make an engine take part in transactions, and return it. Outside a run it works as before.
+    """Make an engine participate in transactions, and return the same engine. Outside them, it works as before.
 
     Args:
-        engine: An engine for PostgreSQL, MariaDB or MySQL. Another raises ValueError, except in test mode.
-        participant: The participant's name. It is needed only if the database has several.
-        strict: Refuse work that is neither in a run nor in outside(), so that a lost context cannot commit alone.
-        delay_commit_listeners: What a run does with the listeners of a session's event after_commit. By default, a
-            commit that has any fails the run. If True, they are called after the global commit, and must keep their
-            data on the session, as in ``session.info``. If False, they are called at the local commit, and must give
-            their effects to ``concordat.after_commit``.
+        engine: An Engine or AsyncEngine for PostgreSQL, MariaDB or MySQL. Test mode accepts other databases too.
+        participant: The participant's name. Required only if the database has several participants.
+        strict: Reject work that is neither in a transaction nor inside ``concordat.outside()``, so that code which has
+            lost its context cannot commit separately.
+        delay_commit_listeners: How to treat a session's ``after_commit`` listeners in a transaction. By default,
+            committing a session that has listeners fails the transaction. If True, the listeners run after the global
+            commit, and must keep their data on the session, for example in ``session.info``. If False, they run at the
+            local commit, and must defer their side effects with ``concordat.after_commit``.
+
+    Raises:
+        ValueError: The driver is not supported, or the engine is already wrapped.
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
@@ -83,7 +88,7 @@ def wrap(
 
     dialect: Any = sync.dialect
     database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, delay_commit_listeners)
-    sync.pool.__class__ = _joining(type(sync.pool), database, strict)  # Engine.dispose creates the next pool from it
+    sync.pool.__class__ = _joining(type(sync.pool), database, strict)  # Engine.dispose reuses this class
 
     dialect.do_begin = _intercept(dialect.do_begin, _begin)
     dialect.set_isolation_level = _intercept(dialect.set_isolation_level, _set_isolation_level)
@@ -134,7 +139,7 @@ class _Engine(Database):
 
     @property
     def may_route(self) -> bool:
-        """Whether the application's code opens a connection for each checkout, and so could choose its database."""
+        """Whether application code opens a new connection for every checkout, and so could pick the database."""
         pool = self.engine.pool
         if not isinstance(pool, NullPool) or not self.dialect.destination:
             return False
@@ -145,7 +150,7 @@ class _Engine(Database):
         pool = self.engine.pool
         if isinstance(pool, QueuePool):
             return pool.size() + pool._max_overflow if pool._max_overflow >= 0 else None
-        # These two share a connection with other requests.
+        # These pools share a single connection between requests.
         return 1 if isinstance(pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool) else None
 
     def lease(self, wait: float) -> Lease:
@@ -193,7 +198,7 @@ class _AsyncEngine(_Engine):
         util.await_only(asyncio.wait([asyncio.wrap_future(future)], timeout=seconds))
 
     def note_unsent_statement(self) -> None:
-        util.await_only(asyncio.sleep(0))  # SQLAlchemy raises AwaitRequired after a statement that has awaited nothing
+        util.await_only(asyncio.sleep(0))  # SQLAlchemy raises AwaitRequired if a statement never awaits
 
     def interrupter(self, connection: Any) -> Callable[[], object] | None:
         task = asyncio.current_task()
@@ -223,7 +228,7 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
         return base.connect(pool)
 
     members = {"connect": connect, "_concordat": database, "__module__": base.__module__}
-    if issubclass(base, QueuePool):  # it has no timeout for a single checkout
+    if issubclass(base, QueuePool):  # QueuePool has no per-checkout timeout
         members["_timeout"] = property(
             lambda pool: None if (t := vars(pool)["_timeout"]) is None else min(t, _pool_wait.get()),
             lambda pool, timeout: vars(pool).update(_timeout=timeout),
@@ -233,20 +238,20 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
     if database.may_route:
-        # What is known about one request's database says nothing about that of the next.
+        # Each request may be routed to a different database, so it needs its own copy of the cached information.
         database = (request.hold or request).storage.setdefault(database, copy.copy(database))
         if database._destination:
             try:
                 with Bound(OUTSIDE):
-                    database.lease(request.state.remaining()).release()  # to see where this checkout would go
+                    database.lease(request.state.remaining()).release()  # checks where this checkout would be routed
             except Error as error:
                 raise request.state.forbid(str(error)) from None
 
     connection = PooledConnection(request, request.join(database, database.lease), autocommit=True)
     branch = connection.branch
 
-    # The pool's listeners may set a tenant for each checkout, but the pool has seen only the request's first. So tell
-    # them that the connection has come back and is taken again.
+    # Pool listeners may set a tenant on every checkout, but only the request's first checkout reaches the real pool.
+    # For later ones, fire the events as if the connection had been returned and checked out again.
     is_first = request.storage.setdefault(branch, connection) is connection
     try:
         if request.hold:
@@ -259,14 +264,14 @@ def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnect
         connection.close()
         raise
 
-    # As with create_engine(isolation_level="AUTOCOMMIT").
+    # Honor create_engine(isolation_level="AUTOCOMMIT").
     connection.autocommit = getattr(database.engine.dialect, "_on_connect_isolation_level", None) == "AUTOCOMMIT"
     return connection
 
 
 @dataclass
 class _ListenerState:
-    """What the pool's listeners knew when they gave a held connection its tenant."""
+    """A snapshot of the state that pool listeners saw when they configured a held connection."""
 
     variables: Context
     info: dict[Any, Any]
@@ -296,8 +301,8 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             pool.dispatch.reset(connection, record, PoolResetState(True, False, True))
             pool.dispatch.checkin(connection, record)
 
-    # In PostgreSQL, each call begins with the settings of the first checkout. A listener that remembers what it has
-    # set, or that resets only if its request had a tenant, must see the state of that time.
+    # In PostgreSQL, every call starts with the settings from the first checkout. Listeners must see the matching state,
+    # because they may cache what they have set, or reset the tenant only if their request had one.
     state, restores_settings = states[record], branch.saves_settings
     if begins_call and restores_settings:
         for actual, saved in (connection.info, state.info), (connection.record_info, state.record_info):
@@ -309,7 +314,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
         with nullcontext() if restores_settings else _keeping_user_variables(connection, begins_call):
             (state.variables.copy() if begins_call else copy_context()).run(check_in)
             pool.dispatch.checkout(connection, record, connection)
-    except Exception as error:  # the handler must not catch it and go on with another tenant
+    except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
         raise request.state.forbid(f"a listener of the pool has failed on the held session: {error}") from error
 
     if not restores_settings:  # the listeners will undo their own changes, as they do between any two requests
@@ -318,10 +323,11 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
 
 @contextmanager
 def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> Iterator[None]:
-    """Surround the pool's listeners, so that they find a session of MariaDB or MySQL as they have left it.
+    """Run pool listeners so that they find a MariaDB or MySQL session in the state in which they left it.
 
-    The end of each call restores the user variables of the first checkout, but no other setting. A listener that
-    believes it has cleared @tenant would leave the first call's tenant in place. So its statements are sent again.
+    Ending a call resets user variables, but no other settings, to their values at the first checkout. A listener that
+    believes it has already cleared @tenant would then leave the first call's tenant in place. To prevent that, the
+    listeners' statements are recorded, and replayed at the start of each call.
     """
     branch = connection.branch
     assert connection.request.hold
@@ -335,7 +341,7 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
         may_call_function = "( " in statement.outline
         if (statement.traits or may_call_function) and not statement.is_dml:
             sent[:] = [*(earlier for earlier in sent if earlier != call), call]
-            branch.changed_session = True  # the pool's next checkout would mislead the listeners too
+            branch.changed_session = True  # do not reuse the connection: it would mislead the listeners again
 
     connection.on_statement = remember
     try:
@@ -350,20 +356,20 @@ def _configures_new_connections(pool: Pool) -> bool:
 
 
 class PooledConnection(Connection):
-    """It has the interface of PoolProxiedConnection too."""
+    """A connection proxy that also implements SQLAlchemy's PoolProxiedConnection interface."""
 
     is_detached = False
 
     def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
         super().__init__(request, scheduler, autocommit)
         self.is_valid = True
-        self.session_scope: Scope | None = None  # of the session that has opened this connection
+        self.session_scope: Scope | None = None  # the scope of the session that opened this connection
         self.after_commit: Callable[[], None] | None = None
         self._rolled_back: LocalTransaction | None = None
 
         self._pooled = pooled = self.branch.lease.pooled
         self.info, self.record_info = pooled.info, pooled.record_info
-        # The callbacks reset options, which end with this object anyway.
+        # Finalize callbacks can be ignored: they reset options that are discarded with this object anyway.
         self._connection_record = SimpleNamespace(finalize_callback=[], starttime=pooled._connection_record.starttime)
 
     @property
@@ -391,14 +397,15 @@ class PooledConnection(Connection):
             super().rollback()
             return
 
-        # A session begins before its connection, and knows better whether the application has asked for a rollback.
+        # The session's scope begins before the connection's, and the session can tell whether the application actually
+        # requested the rollback. Here, count it as a rollback only if it discards writes.
         transaction.scope.has_branches |= self.session_scope.has_branches
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote
         self.session_scope.rolled_back |= transaction.scope.rolled_back
 
     def _close_special(self, transaction_reset: bool = False) -> None:
-        """SQLAlchemy calls this if closing a Connection has caused a rollback. After mere reads, that is no failure."""
+        """Called by SQLAlchemy if closing a Connection caused a rollback, which is harmless if it only read."""
         if transaction_reset and self._rolled_back and self._rolled_back.scope:
             self._rolled_back.scope.rolled_back &= self._rolled_back.wrote
         self.close()

@@ -1,9 +1,9 @@
-"""Calls a session's listeners of after_commit, or else those of its rollback, when the run has an outcome (L7).
+"""Defers a session's commit and rollback listeners until the run's outcome is known (L7).
 
-Such a listener usually sends what the transaction has collected in ``session.info``, and then clears that. By the
-time of the global commit, the session has expired its objects, and may serve another request. So this module keeps
-what the listeners would have seen. It cannot keep data that they collect elsewhere, so the application must declare
-that there is none.
+A typical ``after_commit`` listener sends the events that the transaction collected in ``session.info``, and then clears
+them. By the time of the global commit, however, the session has expired its objects and may be serving another request.
+This module therefore saves the state that the listeners would have seen. It cannot save data stored outside the
+session, so the application must declare that its listeners use none.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ def _snapshot(value: Any, depth: int = 3) -> Any:
 
 
 def _collected(session: Session) -> dict[str, Any]:
-    """Return what the application keeps on a session."""
+    """Return a snapshot of ``session.info`` and of any attributes that the application added to the session."""
     attributes = {"info": session.info, **vars(session)}
     return {name: _snapshot(value) for name, value in attributes.items() if name not in _BUILT_IN}
 
 
 def _stand_in(session: Session, collected: dict[str, Any]) -> Session:
-    """Return what listeners get instead of a session that may serve another request on its thread by then."""
-    # The class's own __init__ may need arguments, and what it has set is among the collected data.
+    """Return a substitute session for the listeners, because the original may be serving another request by then."""
+    # Skip the subclass's __init__, which may require arguments. The attributes that it set are in ``collected``.
     stand_in = object.__new__(type(session))
     Session.__init__(stand_in, session.bind)
     vars(stand_in).update(collected)
@@ -49,13 +49,13 @@ def _stand_in(session: Session, collected: dict[str, Any]) -> Session:
 
 
 class RollbackListeners:
-    """Those of one session in one request. They learn once that the run has undone the session's local commits."""
+    """The rollback listeners of one session in one request. They run once if the run undoes its local commits."""
 
     def __init__(self, request: Request, session: Session, own: Callable[[Session], None]) -> None:
         self._request = request
         self._session = session
         self._own = own
-        self._collected: dict[str, Any] | None = None  # at the latest commit
+        self._collected: dict[str, Any] | None = None  # the session's data at its latest commit
 
     def note_commit(self, on_loop: bool) -> None:
         request, session = self._request, self._session
@@ -80,7 +80,7 @@ class RollbackListeners:
 
 
 class CommitListeners:
-    """Those of one session in one request."""
+    """The ``after_commit`` listeners of one session in one request."""
 
     def __init__(
         self, request: Request, session: Session, own: Callable[[Session], None], on_rollback: RollbackListeners
@@ -94,7 +94,7 @@ class CommitListeners:
         self._suspended: Any = None
 
     def intercept(self, on_loop: bool, declared: bool) -> None:
-        """Replace the listeners for the commit in progress. SQLAlchemy has no event that could stop them."""
+        """Swap out the listeners for the commit in progress, because SQLAlchemy offers no way to suppress them."""
         dispatch: Any = self._session.dispatch
         # A session may have several connections, and a connection may outlive its session.
         if self._suspended is not None or not self._session.in_transaction():
@@ -105,7 +105,7 @@ class CommitListeners:
         def delay(session: Session) -> None:
             self.restore()
             self._own(session)
-            if not self._request.state.ended:  # otherwise this only ends a transaction that has read
+            if not self._request.state.ended:  # after the request has ended, a commit only closes a read transaction
                 self._delay(listeners, on_loop, declared)
 
         if listeners := [listener for listener in dispatch.after_commit if listener is not self._own]:
@@ -130,7 +130,7 @@ class CommitListeners:
 
         def call() -> None:
             for instance, values in loaded:
-                if (state := inspect(instance)).detached:  # it cannot load what the commit has expired
+                if (state := inspect(instance)).detached:  # a detached object cannot reload expired attributes
                     for name in state.unloaded & values.keys():
                         set_committed_value(instance, name, values[name])
             for listener in listeners:
@@ -139,7 +139,10 @@ class CommitListeners:
         self._request.add_callback(functools.partial(util.greenlet_spawn, call) if on_loop else call)
 
     def check(self) -> None:
-        """Only the listeners know which part of the collected data belongs to which local transaction."""
+        """Fail the run if the session's data changed after a local commit.
+
+        The library cannot tell which part of the data belongs to which local transaction.
+        """
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.state.forbid(
                 "the session's after_commit listeners must wait for the global commit, but session.info or an "
@@ -147,7 +150,7 @@ class CommitListeners:
             )
 
     def detach(self) -> None:
-        """Take the collected data off the session, whose next commit would otherwise send it."""
+        """Move the collected data off the session, so that its next commit does not send that data."""
         if not self._at_commits or self._at_commits[-1] == self._initial:
             return
 

@@ -1,4 +1,4 @@
-"""Listeners that watch all connections and sessions during a run."""
+"""Global event listeners that monitor all SQLAlchemy connections and sessions during a run."""
 
 from __future__ import annotations
 
@@ -25,27 +25,28 @@ _undone: weakref.WeakSet[InstanceState[Any]] = weakref.WeakSet()  # objects that
 
 
 class _Sessions:
-    """The sessions of a request. Those of a FastAPI dependency and of Flask-SQLAlchemy outlive a caller's run."""
+    """The sessions used by a request. Sessions from FastAPI dependencies or Flask-SQLAlchemy can outlive a run."""
 
     def __init__(self, request: Request) -> None:
         self.request = request
         self.begun: dict[Session, CommitListeners] = {}
-        self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()  # if inserted
-        self.scopes: dict[SessionTransaction | None, Scope] = {}  # of the transactions that have not committed
+        # The objects that were flushed. The value is True for an insert, and False for an update.
+        self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()
+        self.scopes: dict[SessionTransaction | None, Scope] = {}  # one for each uncommitted transaction
         self._test_connections: set[Connection] = set()
         request.state.before_vote.append(self.check)
         request.after_run.append(self.end)
         request.after_response.append(self._detach_listeners)
 
     def join_test(self, connection: Connection) -> bool:
-        """Make the run a savepoint, if this is the connection to which a test has bound a session."""
+        """If a test bound a session to this connection, run inside a savepoint on it, and return True."""
         if connection not in self._test_connections and any(session.bind is connection for session in list(self.begun)):
             query(connection.connection, "SAVEPOINT concordat_run")
             self._test_connections.add(connection)
         return connection in self._test_connections
 
     def check(self) -> None:
-        """Changes that no statement has sent yet would commit alone later."""
+        """Fail the run if a session has unflushed changes, which could later commit outside the transaction."""
         try:
             if any(s.new or s.deleted or any(map(s.is_modified, s.dirty)) for s in list(self.begun)):
                 self.request.state.forbid(LEFT_OPEN)
@@ -69,20 +70,20 @@ class _Sessions:
                     query(connection.connection, "ROLLBACK TO SAVEPOINT concordat_run")
                 query(connection.connection, "RELEASE SAVEPOINT concordat_run")
 
-        # Only a test's connections still do I/O. Those of the branches have been returned.
+        # Only a test's connections can still do I/O here, because the branches have released theirs.
         if any(connection.dialect.is_async for connection in self._test_connections):
             await util.greenlet_spawn(reset)
         else:
             reset()
 
     def _reset(self, committed: bool) -> None:
-        """Make the sessions fit for the next run, or for work after it."""
+        """Reset the sessions, so that a retry or later code can use them."""
         try:
             for session in list(self.begun):
                 if not committed:
                     session.rollback()
                     session.expire_all()
-                elif session.in_transaction():  # it has only read, and what it has loaded stays
+                elif session.in_transaction():  # it only read, so end it without expiring the loaded objects
                     expire, session.expire_on_commit = session.expire_on_commit, False
                     try:
                         session.commit()
@@ -133,16 +134,18 @@ def _note_rollback(session: Session) -> None:
 @event.listens_for(Session, "after_transaction_end")
 def _note_end(session: Session, transaction: SessionTransaction) -> None:
     if (request := current()) and (listeners := _sessions(request).begun.get(session)):
-        listeners.restore()  # the commit of another of its connections may have failed
+        listeners.restore()  # in case the commit failed on another of the session's connections
 
     if (request := current()) and (scope := _sessions(request).scopes.pop(transaction, None)):
-        # Closing is the usual end of a session that began by itself. Its connection tells if it has written.
+        # An autobegun transaction normally ends by being closed. That counts as a rollback only if it wrote, which
+        # PooledConnection.rollback determines.
         scope.rolled_back |= transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
         scope.close()
 
 
 def _refuse_older(request: Request, session: Session) -> _Sessions:
-    # Its connection is not the branch's. Ending its transaction here would silently end a SET LOCAL or a snapshot.
+    # A session that began before the run is not using the branch's connection. Ending its transaction automatically
+    # would silently discard a SET LOCAL or a snapshot, so fail instead.
     sessions = _sessions(request)
     if session not in sessions.begun:
         raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")

@@ -1,1 +1,1 @@
-"""The scanner, which finds out what the text of a statement tells."""
+"""A lightweight SQL scanner that classifies statements by their text."""

@@ -1,7 +1,7 @@
-"""What the text of a statement tells, as sdk/testdata/statements.json defines it.
+"""Classifies SQL statements by their text, as specified by sdk/testdata/statements.json.
 
-``SELECT debit(1)`` looks like a read, and writes. So the text may make the library more careful, but it never justifies
-undoing a statement.
+The result is only a hint: ``SELECT debit(1)`` looks like a read, but writes. The library may use the classification to
+be more cautious, but never to conclude that a statement is safe to undo.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SESSION_LOCK = re.compile(r"pg_(try_)?advisory_lock(_shared)?")
 _SESSION_UNLOCK = re.compile(r"pg_advisory_(unlock|unlock_shared|unlock_all)")
 _TRANSACTION_LOCK = re.compile(r"pg_(try_)?advisory_xact_lock(_shared)?")
 
-# The forms of SET that do not spell the name of their setting.
+# Special forms of SET, mapped to the setting that each one changes.
 _SETTING_PHRASES = {
     "schema": "search_path",
     "names": "client_encoding",
@@ -38,7 +38,7 @@ _SETTING_PHRASES = {
 _CHARACTERISTICS = ("default_transaction_isolation", "default_transaction_read_only", "default_transaction_deferrable")
 _LONGEST_CACHED_TEXT = 10_000
 
-# All that may precede a parenthesis in a plain read: keywords, types and harmless built-in functions.
+# The only words allowed before a parenthesis in a plain read: keywords, types and harmless built-in functions.
 _PLAIN_WORDS = """
     abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat
     count cube date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group
@@ -82,7 +82,8 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
         else:
             _read_mysql(result, tokens, outline)
 
-    if {"advisory-lock", "advisory-unlock"} <= result.traits:  # the library keeps a lock only between texts
+    # The library can retain a lock only between two SQL strings, not if one string both acquires and releases it.
+    if {"advisory-lock", "advisory-unlock"} <= result.traits:
         result.traits.add("session-lock")
     result.is_plain_read &= not result.traits
     return result
@@ -149,7 +150,7 @@ def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None
 
 
 def _read_command(result: Statement, tokens: list[Token]) -> bool:
-    """Note a command for settings or notifications, and return whether the tokens start with one."""
+    """If the tokens start with a command for settings or notifications, record its traits and return True."""
     verb = tokens[0].keyword
     if verb in ("notify", "listen", "unlisten"):
         result.traits.add("notify")
@@ -203,7 +204,7 @@ def _read_set_config(result: Statement, arguments: list[list[Token]]) -> None:
 
 
 def _note_setting(result: Statement, name: str, local: bool) -> None:
-    if not re.fullmatch(r"[a-z0-9_.$]+", name):  # the name goes into a literal
+    if not re.fullmatch(r"[a-z0-9_.$]+", name):  # the name will be embedded in a SQL literal
         name = UNKNOWN
 
     names = result.local if local else result.session
@@ -216,7 +217,7 @@ def _note_setting(result: Statement, name: str, local: bool) -> None:
 
 
 def _arguments(tokens: list[Token]) -> list[list[Token]]:
-    """Split the tokens up to the closing parenthesis at their outermost commas."""
+    """Split an argument list at its top-level commas, stopping at the closing parenthesis."""
     arguments: list[list[Token]] = [[]]
     depth = 0
     for token in tokens:
@@ -231,7 +232,7 @@ def _arguments(tokens: list[Token]) -> list[list[Token]]:
 
 
 def _constant(argument: list[Token]) -> str:
-    """Return the value of a literal, which may have a cast, in lower case."""
+    """Return the lowercased value of a literal with an optional cast, or UNKNOWN for any other expression."""
     is_simple = len(argument) == 1 or (len(argument) == 3 and argument[1].keyword == "::")
     if is_simple and (argument[0].kind == "literal" or argument[0].keyword in ("true", "false")):
         return argument[0].text.lower()
@@ -239,7 +240,7 @@ def _constant(argument: list[Token]) -> str:
 
 
 def _bind(token: Token, sql: str, parameters: Any) -> Token:
-    """Replace a placeholder, in the style of psycopg or of asyncpg, by its value."""
+    """Replace a psycopg or asyncpg placeholder with its value."""
     if token.kind != "parameter" or not parameters:
         return token
 
@@ -253,6 +254,6 @@ def _bind(token: Token, sql: str, parameters: Any) -> Token:
 
     try:
         value = parameters[key]
-    except (LookupError, TypeError):  # the driver reports it
+    except (LookupError, TypeError):  # leave it to the driver to report the missing parameter
         return token
     return Token("literal", str(value), token.position) if type(value) in (str, bool) else token

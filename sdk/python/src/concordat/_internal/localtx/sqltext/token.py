@@ -1,4 +1,4 @@
-"""Splits SQL into statements and tokens, so that a literal or a comment is never taken for a keyword."""
+"""Splits SQL into statements and tokens, so that text in a literal or a comment is never mistaken for a keyword."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 
 class Token(NamedTuple):
-    kind: str  # word, name (a quoted one), literal, parameter or symbol
-    text: str  # without quotes; a word is in lower case
+    kind: str  # word, name (a quoted identifier), literal, parameter or symbol
+    text: str  # without quotes; words are lowercased
     position: int
 
     @property
     def keyword(self) -> str:
-        """The text, unless it is quoted."""
+        """The text of a word or symbol, or "" for any other kind of token."""
         return self.text if self.kind in ("word", "symbol") else ""
 
 
@@ -34,7 +34,7 @@ _POSTGRES = re.compile(
     {_COMMON}""",
     re.VERBOSE | re.DOTALL,
 )
-# MariaDB and MySQL execute what is inside /*! */ and /*M! */, so only the marks of those count as space.
+# MariaDB and MySQL execute the contents of /*! */ and /*M! */ comments, so only their delimiters count as whitespace.
 _MYSQL = re.compile(
     rf"""
       (?P<space> [ \t\n\r\f\v]+ | (?:\#|--(?=\s|$))[^\n]* | /\*M?![0-9]* | /\*.*?\*/ | \*/(?!\*) )
@@ -67,7 +67,7 @@ def tokenize(sql: str, postgres: bool) -> Iterator[Token]:
 
 
 def _end_of_comment(sql: str, start: int) -> int:
-    """PostgreSQL's comments nest."""
+    """Return the position just after a PostgreSQL block comment, which may contain nested comments."""
     depth = 0
     for mark in _COMMENT_MARK.finditer(sql, start):
         depth += 1 if mark[0] == "/*" else -1
@@ -77,7 +77,7 @@ def _end_of_comment(sql: str, start: int) -> int:
 
 
 def split(sql: str, postgres: bool) -> list[list[Token]]:
-    """Return the statements that are not empty."""
+    """Return the tokens of each non-empty statement."""
     statements: list[list[Token]] = [[]]
     depth = 0  # inside a function's BEGIN ATOMIC ... END, a semicolon does not end the statement
     for token in tokenize(sql, postgres):
