@@ -1,7 +1,8 @@
 /**
- * What it takes to support another web framework, HTTP client or pool. This library's HTTP adapters use nothing else.
+ * The API for integrating another web framework, HTTP client or connection pool. The built-in HTTP adapters use only
+ * this API.
  *
- * This API is unstable: a minor release may change it. See docs/reference/compatibility.md.
+ * This API is unstable and may change in a minor release. See docs/reference/compatibility.md.
  *
  * @packageDocumentation
  */

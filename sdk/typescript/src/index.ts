@@ -1,3 +1,9 @@
+// The main entry point of the package.
+//
+// Throughout the library, a "run" is one execution of a transaction function (every retry is a new run), and a "branch"
+// is a transaction's work in one database. docs/reference/glossary.md defines the other terms. Rule numbers such as L5
+// refer to the specification in docs/design/libraries.
+
 export type { PoolOptions } from "./adapters/drivers/pool.js";
 export { fetch } from "./adapters/fetch.js";
 export { tolerateRefusedWork } from "./adapters/rejections.js";

@@ -1,4 +1,4 @@
-// Web frameworks and HTTP clients, with a stand-in for PostgreSQL.
+// Tests of the adapters for web frameworks and HTTP clients, using a fake PostgreSQL.
 
 import assert from "node:assert/strict";
 import { PassThrough } from "node:stream";
@@ -43,7 +43,7 @@ const at =
 
 const ROUTES = { routes: { "POST /": ALL_ROUTES } };
 
-/** The decorators are called as functions, because this project does not compile those of NestJS. */
+/** Builds a NestJS app. Decorators are called as functions, since this project does not compile NestJS's decorators. */
 async function nest(platform: AbstractHttpAdapter, work: () => Promise<string>) {
   class Orders {
     place() {
@@ -60,7 +60,7 @@ async function nest(platform: AbstractHttpAdapter, work: () => Promise<string>) 
   return (await NestFactory.create(App, platform, { logger: false })).useGlobalFilters({ catch: hide });
 }
 
-/** Each runs work in a handler, and has an error handler that answers 200. */
+/** Each entry starts a server that runs `work` in a handler, with an error handler that responds with status 200. */
 const frameworks: Record<string, (t: test.TestContext, work: () => Promise<string>) => Promise<Send>> = {
   async Express(t, work) {
     const hide: express.ErrorRequestHandler = (_error, _req, res, _next) => res.send("sorry");

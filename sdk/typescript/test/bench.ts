@@ -1,5 +1,5 @@
-// What the middleware and a wrapped pool cost a service that runs one query, for requests without a transaction.
-// The PG* variables name a database that has an agent. `make bench-targets PARTS=overhead` starts one.
+// Measures the overhead of the middleware and a wrapped pool, for non-transactional requests that run one query. The
+// PG* variables must point to a database that has an agent. `make bench-targets PARTS=overhead` starts one.
 
 import assert from "node:assert/strict";
 import { fork } from "node:child_process";
@@ -11,11 +11,11 @@ import pg from "pg";
 import { signed, summary } from "./support.js";
 
 const CLIENTS = 16;
-const PROCESSES = 3; // of each mode, because two processes with the same code differ by some percent
+const PROCESSES = 3; // per mode, because identical processes differ by a few percent
 const WARM_UP = 2000; // ms
-const SLICE = 50; // ms of one process in one round
+const SLICE = 50; // ms per process in each round
 const ROUNDS = 41;
-// The first transaction installs further hooks, such as the one for the errors of Express.
+// The first transaction installs additional hooks, such as the one for Express errors.
 const MODES = ["without", "with", "with, after a transaction"];
 
 async function serve(web: string, mode: string): Promise<void> {
@@ -48,7 +48,7 @@ async function start(web: string, mode: string) {
     });
     assert.deepEqual(await summary(response), [200, "none", '[{"n":1}]']);
   }
-  // The client of node:http needs as much of the processors as the service, which would hide half of the cost.
+  // Use raw sockets. The node:http client needs as much CPU as the service, which would hide half of the overhead.
   const sockets = Array.from({ length: CLIENTS }, () => connect(port, "127.0.0.1").setEncoding("latin1"));
   const measure = async (ms: number) => {
     const begun = performance.now();

@@ -1,4 +1,4 @@
-// Held branches in Node's frameworks and HTTP clients. test/sdk checks the rules against real databases.
+// Tests of holds with Node's frameworks and HTTP clients. test/sdk checks the protocol against real databases.
 
 import assert from "node:assert/strict";
 import cluster from "node:cluster";
@@ -31,7 +31,7 @@ const HOLD = { hold: true, maxRetries: 0 };
 const post = (url: string) => concordat.fetch(url, { method: "POST" });
 const serviceOf = (handler: express.RequestHandler) => express().set("env", "test").use(middleware(OPTIONS), handler);
 
-/** Each has only a POST route, and earlier middleware that rejects OPTIONS. */
+/** Each entry starts a server with only a POST route, behind middleware that rejects OPTIONS. */
 const frameworks: Record<string, (t: TestContext, work: () => Promise<string>) => Promise<string>> = {
   Express(t, work) {
     const app = express().use((req, res, next) => (req.method === "OPTIONS" ? res.sendStatus(401) : next()));
@@ -104,7 +104,7 @@ for (const name of ["fetch", "axios with http", "axios with fetch"]) {
       for (const body of ["one", "two"]) {
         const controller = new AbortController();
         await send(Readable.from([Buffer.from(body)]), controller.signal);
-        controller.abort(); // as a timeout does, long after its call
+        controller.abort(); // simulates a timeout that fires long after the call has finished
       }
     }, HOLD);
 
@@ -334,12 +334,13 @@ test("workers on one port pass a call to its holder, but not one to another addr
   assert.equal((await send(other, otherPort, { tickets })).words?.[0], "elsewhere");
   assert.deepEqual((await send(other, port, { tickets, end: "prepare" })).words, ["1", RECEIPT]);
 
-  // The directory of the sockets is no longer private.
+  // Make the socket directory accessible to other users, which must disable forwarding.
   chmodSync(join(TMPDIR, `concordat-node-${process.getuid?.()}`), 0o777);
   assert.equal((await send(other, port, { tickets })).words?.[0], "elsewhere");
 });
 
-// The database only tells whether the branch has ever written, so a write of an earlier call must not pass for a shared read's.
+// The database reports only whether the branch has ever written. An earlier call's write must not be blamed on a shared
+// read.
 for (const status of [200, 404]) {
   test(`a failed read is an ordinary error after a call with status ${status} has written through a view`, async (t) => {
     const { pool } = database((text) => {

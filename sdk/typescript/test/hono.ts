@@ -1,11 +1,11 @@
-// An example of an adapter for a framework with the Fetch standard's Request and Response: Hono.
+// An example adapter for Hono, a framework built on the Fetch standard's Request and Response.
 
 import { type Reply, Service, type ServiceOptions, TRANSACTION_HEADER } from "concordat/adapter";
 import type { MiddlewareHandler } from "hono";
 
 const toResponse = ({ body, status, headers }: Reply) => new Response(body, { status, headers });
 
-/** Register it first: before CORS, authentication, and any middleware that changes the status of a response. */
+/** Register this first: before CORS, authentication, and any middleware that changes a response's status. */
 export function middleware(options?: ServiceOptions): MiddlewareHandler {
   const service = new Service(options);
 
@@ -23,11 +23,11 @@ export function middleware(options?: ServiceOptions): MiddlewareHandler {
       incoming.cancel(error);
       throw error;
     }
-    if (c.error) incoming.fail(); // Hono's error handler has answered already
+    if (c.error) incoming.fail(); // Hono's error handler has already produced a response
 
     const { headers, replacement } = await incoming.finish(c.res.status);
     if (replacement) {
-      c.res = undefined; // or Hono would keep the handler's headers
+      c.res = undefined; // otherwise Hono would keep the handler's headers
       c.res = toResponse(replacement);
     }
     for (const [name, value] of Object.entries(headers)) c.header(name, value);

@@ -1,4 +1,4 @@
-// The traps of Node, with a stand-in for PostgreSQL. test/sdk checks the rules against real databases.
+// Tests of Node-specific pitfalls, using a fake PostgreSQL. test/sdk checks the protocol against real databases.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -67,7 +67,8 @@ test("a branch that has written names itself after the last one, unless a prepar
 test("a statement that nobody awaits is waited for, and its rollback need not end the process", async (t) => {
   concordat.tolerateRefusedWork();
 
-  // A failed request waits only for 500 ms. Mocked timers would not let fetch clear those of earlier connections.
+  // Extend the 500 ms grace period of a failed request. Mocking all timers is not an option, because fetch could then
+  // not clear the timers of earlier connections.
   const { setTimeout } = globalThis;
   t.mock.method(globalThis, "setTimeout", (callback: () => void, ms: number, ...args: []) =>
     setTimeout(callback, ms === 500 ? 60_000 : ms, ...args),

@@ -1,4 +1,4 @@
-// What can happen while a one-phase commit is under way, with a stand-in for PostgreSQL. test/sdk checks the other rules.
+// Tests of events during a one-phase commit, using a fake PostgreSQL. test/sdk checks the other rules.
 
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
@@ -9,7 +9,7 @@ import { coordinator, database } from "./support.js";
 const isCommit = (text: string) => text.endsWith("allow_one_phase_commit(); COMMIT");
 const databaseError = (code: string) => Object.assign(new Error(code), { severity: "ERROR", code });
 
-/** Runs one write with the option. The outcome is the result's `onePhase`, or else the error's kind or name. */
+/** Runs one write with `onePhaseCommit`. The outcome is the result's `onePhase`, or the error's kind or name. */
 async function write(t: TestContext, onStatement: (text: string) => void, signal?: AbortSignal) {
   const { client, requests } = await coordinator(t);
   const { pool, log } = database(onStatement);

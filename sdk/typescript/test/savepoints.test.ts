@@ -1,4 +1,4 @@
-// What the library sends around the application's statements, with a stand-in for PostgreSQL.
+// Tests of the SQL that the library sends around application statements, using a fake PostgreSQL.
 
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";

@@ -1,4 +1,4 @@
-// Serializable runs in test mode, and with a stand-in for PostgreSQL. test/sdk checks the other rules.
+// Tests of serializable runs, in test mode and with a fake PostgreSQL. test/sdk checks the other rules.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -51,7 +51,7 @@ test("a branch whose validation fails is rolled back without waiting for the oth
   Object.assign(connection, {
     async query(config: { text?: string }, ...rest: unknown[]) {
       if (config.text?.includes("validate_branch")) {
-        for (let turn = 0; turn < 10; turn++) await new Promise(setImmediate); // each round trip takes one
+        for (let turn = 0; turn < 10; turn++) await new Promise(setImmediate); // one iteration per round trip
         sentMeanwhile = stale.log.join("\n");
       }
       return query(config, ...rest);

@@ -1,4 +1,4 @@
-// A stand-in for PostgreSQL, and services to call. test/sdk checks the rules against real databases.
+// Test helpers: a fake PostgreSQL, a fake cluster, and services to call. test/sdk uses real databases.
 
 import { AsyncResource } from "node:async_hooks";
 import { EventEmitter, once } from "node:events";
@@ -27,13 +27,16 @@ export function signed(method = "GET", changes: Partial<RunParameters> = {}) {
   return { "concordat-transaction": signRequest(KEY, method, { ...run, ...changes }).header };
 }
 
-/** Returns a wrapped pool with one connection, the statements that it got, and its options. onStatement may return a row. */
+/**
+ * Returns a wrapped pool with one fake connection, a log of the statements that it receives, and the pool's options.
+ * `onStatement` is called for each statement, and may return a result row.
+ */
 export function database(onStatement: (text: string) => unknown = () => {}) {
   const log: string[] = [];
   class Client extends EventEmitter {
     _queryable = true;
     end = (done?: () => void) => done?.();
-    // Like a socket, it answers in the context in which it was opened.
+    // Like a real socket, run callbacks in the context in which the connection was opened.
     answer = AsyncResource.bind((callback: () => void) => setImmediate(callback));
     connect = this.answer;
     query(config: string | { text: string }, _values?: unknown, callback?: (error: null, result: unknown) => void) {
@@ -58,7 +61,7 @@ export async function listen(t: TestContext, listener: RequestListener): Promise
   return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
 }
 
-/** Returns a client of a cluster that commits everything, and the bodies of its requests. */
+/** Returns a client for a fake cluster that commits everything, and the request bodies that the cluster receives. */
 export async function coordinator(t: TestContext) {
   const requests: { receipts?: string[]; report?: Report }[] = [];
   const node = await listen(t, async (req, res) => {

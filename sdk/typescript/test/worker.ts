@@ -1,4 +1,4 @@
-// A worker of node:cluster with two services that have the same name. It sends their ports to its primary.
+// A node:cluster worker that runs two services with the same name, and sends their ports to the primary.
 
 import { once } from "node:events";
 import type { AddressInfo } from "node:net";

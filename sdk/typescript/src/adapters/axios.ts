@@ -14,19 +14,21 @@ import { watchBody } from "./nodehttp/body.js";
 import { checkVersion } from "./versions.js";
 
 /**
- * Makes the requests of an axios instance, or of `axios` itself, take part in transactions, and returns it. The rules
- * are those of this library's `fetch`. It adds an interceptor, which `axios.create()` does not pass on: wrap each instance.
+ * Makes an axios instance, or `axios` itself, propagate the active transaction, and returns the same instance. Calls
+ * follow the same rules as this library's `fetch`. Wrap each instance separately, because `axios.create()` does not
+ * copy interceptors.
  *
- * @throws {TypeError} for an unsupported version of axios
+ * @throws {TypeError} if the axios version is not supported
  */
 export function wrap<Axios extends { interceptors: object; create: unknown }>(axios: Axios): Axios {
   checkVersion("axios", (axios as { VERSION?: string }).VERSION); // an instance has no VERSION
   registerClient();
 
-  // The types of axios for ESM and for CommonJS are not assignable to each other.
+  // axios's ESM and CommonJS types are not assignable to each other.
   const instance = axios as unknown as AxiosInstance;
 
-  // An instance without interceptors and defaults reaches the application's adapter, in the application's copy of axios.
+  // Requests go out through an instance with no interceptors or defaults, which simply invokes the configured adapter
+  // in the application's own copy of axios.
   const bare = instance.create();
   for (const key of Object.keys(bare.defaults)) Reflect.deleteProperty(bare.defaults, key);
 
@@ -38,7 +40,7 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
 
     const { adapter } = config;
     config.adapter = (final) => {
-      final.adapter = adapter; // a retry sends this configuration again
+      final.adapter = adapter; // restore the original, because a retry would reuse this config
       return makeCall(() => callOf(bare, final))?.then(settle) ?? send(bare, final);
     };
     return config;
@@ -47,7 +49,7 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
   return axios;
 }
 
-/** Does what the configuration's adapter does. The application does not see the changes in the result's `config`. */
+/** Sends a request through the original adapter. `changes` are applied, but hidden from the result's `config`. */
 async function send(
   bare: AxiosInstance,
   config: InternalAxiosRequestConfig,
@@ -64,7 +66,7 @@ async function send(
   }
 }
 
-/** A response, with the error that axios has made of its status. */
+/** A response, and the error that axios threw for its status, if any. */
 interface Result {
   response: AxiosResponse;
   error?: AxiosError;
@@ -75,15 +77,15 @@ function settle({ response, error }: Result): AxiosResponse {
   return response;
 }
 
-/** The default of axios. */
+/** The same default as axios. */
 const MAX_REDIRECTS = 21;
 
 function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): OutgoingCall<Result> {
   const { maxRedirects = MAX_REDIRECTS, data } = config;
-  const headers = config.headers.concat(data?.getHeaders?.()); // the package form-data has its boundary there
+  const headers = config.headers.concat(data?.getHeaders?.()); // the form-data package supplies its boundary this way
   headers.delete("transfer-encoding");
 
-  // The value false keeps axios from adding a header of its own.
+  // Setting a header to false stops axios from adding its default value.
   const suppressed = Object.fromEntries(Object.entries(headers).filter(([, value]) => value === false));
   let content: Promise<unknown> | undefined;
   let latest = {};
@@ -117,7 +119,8 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       try {
         return responseOf({ response: await send(bare, config, changes) });
       } catch (thrown) {
-        // If a successful response breaks off, the application sees a failed call, which must leave nothing.
+        // Rethrow unless axios only rejected the status. If the body of a successful response was cut off, the
+        // application sees a failed call, whose writes must not commit.
         const error = thrown as AxiosError | undefined;
         if (
           !error?.response ||
@@ -158,12 +161,12 @@ function lowerCase(headers: object): Record<string, string> {
   return Object.fromEntries(Object.entries(headers).map(([name, value]) => [name.toLowerCase(), String(value)]));
 }
 
-/** A stream can be sent only once. */
+/** Buffers a streamed request body, so that it can be sent more than once. */
 async function inMemory(data: unknown): Promise<unknown> {
   if (data instanceof Readable || data instanceof ReadableStream) return buffer(data);
   if (typeof Object(data).pipe !== "function") return data;
 
-  // The package form-data has a stream of the old kind, which cannot be iterated.
+  // The form-data package uses a legacy stream, which is not iterable.
   const copy = new PassThrough();
   return buffer((data as Readable).on("error", (error) => copy.destroy(error)).pipe(copy));
 }

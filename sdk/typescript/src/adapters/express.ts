@@ -6,7 +6,7 @@ import { unsupportedVersion } from "./versions.js";
 
 export type Middleware = (req: IncomingMessage, res: ServerResponse, next: (error?: unknown) => void) => void;
 
-/** The private parts of Express that this file needs. `_router` is the name in Express 4. */
+/** The Express internals that this file uses. Express 4 has `_router`, and Express 5 has `router`. */
 interface App {
   use(path: unknown, middleware: Middleware): App;
   _router?: { stack?: object[] };
@@ -14,20 +14,20 @@ interface App {
 }
 
 /**
- * Lets the routes that the options name take part in their callers' transactions, as `serve` of `concordat/http`
- * describes. Add it once, before the routes.
+ * Returns Express middleware that lets the configured routes join their callers' transactions. Add it once, before your
+ * routes. See `serve` in `concordat/http` for how requests are handled.
  *
- * With `serviceName`, add it with `app.use` on the outermost application. It then answers the requests that end a hold
- * before all other middleware, such as CORS and authentication, even if that was added earlier.
+ * If you set `serviceName`, add the middleware with `app.use` on the outermost application. It then handles requests
+ * that end a hold ahead of all other middleware, even CORS or authentication middleware that was added earlier.
  *
- * @throws {TypeError | RangeError} for an invalid option or key, or an unsupported version of Express or NestJS
+ * @throws {TypeError | RangeError} if an option or key is invalid, or the Express or NestJS version is not supported
  */
 export function middleware(options: ServiceOptions = {}): Middleware {
   const service = new Service(options);
 
   const handle: Middleware = (req: IncomingMessage & { app?: App }, res, next) => {
     const handler = () => {
-      // The application may have another copy of Express than the one that was checked at the start.
+      // The application may use a different copy of Express from the one that was patched at startup.
       if (req.app && incomingOf(req)?.joined) watchErrors(req.app);
       if (incomingOf(req)?.joined) watchNestExceptions();
       next();
@@ -47,7 +47,7 @@ export function middleware(options: ServiceOptions = {}): Middleware {
   });
 }
 
-/** Other frameworks, such as Connect, can use this middleware without Express. */
+/** Loads Express if it is installed. Frameworks such as Connect can use this middleware without it. */
 function installedExpress(): (() => App) | undefined {
   try {
     return require("express");
@@ -56,7 +56,10 @@ function installedExpress(): (() => App) | undefined {
   }
 }
 
-/** `app.use` takes a function with `handle` and `set` for a sub-application, and tells it where it is mounted. */
+/**
+ * Calls `mounted` when the middleware is added to an application. This works because `app.use` treats any function with
+ * `handle` and `set` as a sub-application, and notifies it when it is mounted.
+ */
 function onMount(handle: Middleware, mounted: (app: App, path: unknown) => void): Middleware {
   return Object.assign(handle, {
     handle,
@@ -76,8 +79,9 @@ function layersOf(app: App): object[] {
 }
 
 /**
- * An error handler may answer with a redirect or 200, and the half-done work of the failed handler must not commit.
- * Most versions of Express have no hook for errors, so this observes the private method that passes one to a handler.
+ * Detects errors thrown by handlers. An error handler may respond with a redirect or status 200, but the failed
+ * handler's partial work must not commit. Most Express versions have no hook for this, so patch the private method that
+ * dispatches errors.
  */
 function watchErrors(app: App): void {
   const layer = Object.getPrototypeOf(layersOf(app)[0]);

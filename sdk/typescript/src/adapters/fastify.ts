@@ -5,8 +5,8 @@ import { watchNestExceptions } from "./nest.js";
 import { checkVersion } from "./versions.js";
 
 /**
- * Lets the routes that the options name take part in their callers' transactions, as `serve` of `concordat/http`
- * describes. Closing the server waits for the callbacks of `afterCommit`.
+ * A Fastify plugin that lets the configured routes join their callers' transactions. See `serve` in `concordat/http`
+ * for how requests are handled. Closing the server waits for pending `afterCommit` callbacks.
  */
 export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, options) => {
   checkVersion("fastify", fastify.version);
@@ -32,7 +32,7 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
   fastify.addHook("onClose", () => waitForCallbacks());
 };
 
-/** Earlier hooks, such as those for CORS and authentication, would answer the OPTIONS request that ends a hold. */
+/** Handles the OPTIONS request that ends a hold before Fastify does, since CORS or auth hooks would respond to it. */
 function interceptFirst({ server, prefix }: FastifyInstance, service: Service): void {
   const listeners = server.listeners("request");
   const base = prefix.replace(/\/?$/, "/");
@@ -46,5 +46,5 @@ function interceptFirst({ server, prefix }: FastifyInstance, service: Service): 
   });
 }
 
-// As fastify-plugin does: the hooks apply outside the plugin too.
+// Disable encapsulation, as fastify-plugin does, so that the hooks also apply to routes outside this plugin.
 Object.assign(plugin, { [Symbol.for("skip-override")]: true, [Symbol.for("fastify.display-name")]: "concordat" });

@@ -16,12 +16,14 @@ const MAX_REDIRECTS = 20;
 const REQUEST = Symbol("request");
 
 /**
- * Like the global `fetch`, which it may replace. Inside a run it passes the run on to the service and collects its
- * receipts. It then reads the body of the request into memory.
+ * A drop-in replacement for the global `fetch`. In a transaction, it propagates the transaction to the service and
+ * collects the service's receipts. The request body is then buffered in memory.
  *
- * A call without a response, or with a status of 400 or more, leaves nothing, and the run may continue. Any other
- * response must have receipts, or the call fails with `missing-receipt`. Call servers that take no part in `outside`.
- * If the service has written, and the body of its response breaks off while you read it, the run is `rollback-only`.
+ * If a call gets no response, or a status of 400 or higher, its writes are discarded and the transaction may continue.
+ * Any other response must carry receipts, or the call fails with `missing-receipt`. Use `outside()` to call servers
+ * that do not participate in transactions.
+ *
+ * If the service has written and reading its response body fails, the transaction becomes `rollback-only`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
   registerClient();
@@ -33,7 +35,7 @@ export async function fetch(input: Input, init?: RequestInit): Promise<Response>
 const originalFetch = globalThis.fetch;
 const insideGlobalFetch = new AsyncLocalStorage<boolean>();
 
-/** Uses the present global fetch, which a mock or a tracer may have replaced, unless that has led back here. */
+/** Calls the current global fetch, which may be a mock or a tracer. Uses the original to avoid infinite recursion. */
 function send(input: Input, init?: RequestInit): Promise<Response> {
   if (globalThis.fetch === originalFetch || globalThis.fetch === fetch || insideGlobalFetch.getStore()) {
     return originalFetch(input, init);
@@ -41,7 +43,7 @@ function send(input: Input, init?: RequestInit): Promise<Response> {
   return insideGlobalFetch.run(true, () => globalThis.fetch(input, init));
 }
 
-/** A handler may have copied the header from its own request. */
+/** Removes the transaction header, which a handler may have copied from its own incoming request. */
 function withoutTransaction(input: Input, init?: RequestInit): RequestInit | undefined {
   const headers = new Headers(init?.headers ?? (input instanceof Request ? input.headers : undefined));
   if (!headers.has(TRANSACTION_HEADER)) return init;
@@ -59,11 +61,11 @@ function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
     url: new URL(request.url),
     headers: Object.fromEntries(request.headers),
     signal: request.signal,
-    // Tracers subscribe to this channel and append their header, and two values would make it invalid.
+    // Tracers subscribe to this channel and append `traceparent`. A second value would make that header invalid.
     propagatesTrace: hasSubscribers("undici:request:create"),
 
     async send({ method, url, headers, withBody, signal, closeConnection, endsHold }) {
-      // After status 421, fetch itself sends the request once more. It can read a Blob twice, unlike a stream.
+      // After status 421, fetch itself resends the request once. Unlike a stream, a Blob can be read twice.
       if (request.body) content ??= request.blob();
 
       const response = await send(url, {
@@ -76,7 +78,7 @@ function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
         redirect: "manual",
       });
 
-      // A Request and a combined signal follow their sources only for as long as they are referenced.
+      // Keep the Request and the combined signal alive. Once garbage-collected, they would stop forwarding aborts.
       Object.defineProperties(response, { redirected: { value: redirected }, [REQUEST]: { value: [request, signal] } });
       return responseOf(response);
     },

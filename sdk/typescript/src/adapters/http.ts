@@ -1,5 +1,5 @@
-// A service on the requests and responses of node:http, which Express, Fastify and Koa all use.
-// Like concordat/adapter, this API is unstable: a minor release may change it.
+// Serves transactional requests on top of node:http, which Express, Fastify and Koa all use. Like concordat/adapter,
+// this API is unstable and may change in a minor release.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
@@ -20,25 +20,25 @@ import { listenForWorkers, passToWorker } from "./nodehttp/workers.js";
 const INCOMING = Symbol.for("concordat.incoming");
 type Message = IncomingMessage & { [INCOMING]?: IncomingRequest };
 
-/** The service that has begun each request. A router that rewrites the URL may pass the request to it again. */
+/** The Service that first received each request. A router that rewrites URLs may pass a request through it twice. */
 const services = new WeakMap<IncomingRequest, Service>();
 
-/** Returns the request that `serve` has begun, for example to report an exception with `fail`. */
+/** Returns the IncomingRequest that `serve` created for `req`, for example to report an exception with `fail`. */
 export function incomingOf(req: IncomingMessage): IncomingRequest | undefined {
   return (req as Message)[INCOMING];
 }
 
 /**
- * Runs a handler in the transaction of its caller, or as outside work if there is none. It answers status 403, without
- * running the handler, if it cannot verify the header or the route takes no part. If the handler throws or rejects, so
- * does this function.
+ * Runs a handler in its caller's transaction, or as outside work if there is none. If the transaction header is invalid
+ * or the route does not accept transactions, responds with status 403 instead. If the handler throws or rejects, this
+ * function rejects too.
  *
- * In a transaction, it buffers the response until that is ended. If the status is below 400, it prepares the handler's
- * work and adds the receipts. Otherwise, and after a disconnection or the timeout, it rolls back. If the work cannot
- * commit, it replaces a successful response by status 409 or 500. A handler that flushes or writes more than 1 MiB is
- * prepared at that moment, and its later statements fail.
+ * In a transaction, the response is buffered until the handler ends it. If the status is below 400, the work is
+ * prepared and the receipts are added to the response. Otherwise, or after a disconnect or timeout, the work is rolled
+ * back. If the work cannot commit, a successful response is replaced with status 409 or 500. A handler that flushes its
+ * headers or writes more than 1 MiB is prepared at that point, and any later statement fails.
  *
- * The handler does not see the transaction's header, and a response in a transaction has `Cache-Control: no-store`.
+ * The transaction header is hidden from the handler, and responses in a transaction get `Cache-Control: no-store`.
  *
  * @example
  * http.createServer((req, res) => serve(service, req, res, () => handler(req, res)).catch(() => res.destroy()));
@@ -51,14 +51,14 @@ export async function serve(
 ): Promise<void> {
   const begun = incomingOf(req);
 
-  // The first service has admitted the request, so the routes and keys of a second could not apply.
+  // Another Service has already admitted the request, so this one's routes and keys cannot be enforced.
   if (begun?.joined && services.get(begun) !== service) {
     begun.run(setRollbackOnly);
     const body = "the Concordat middleware is installed twice; keep one, and name all routes in its option routes\n";
     return send({ status: 500, headers: { "content-type": "text/plain; charset=utf-8" }, body }, req, res);
   }
 
-  // An ordinary request goes on in the same tick, as it would without this library.
+  // Avoid awaiting for an ordinary request, so that it continues in the same tick, as it would without this library.
   const received = begun?.joined ? begun : service.receive(headOf(req));
   const incoming = received instanceof Promise ? await received : received;
   if (incoming.reply) return send(incoming.reply, req, res);
@@ -68,7 +68,7 @@ export async function serve(
   }
 
   try {
-    // Since the first call, a middleware may have begun a transaction of its own around an ordinary request.
+    // If an ordinary request passes here again, keep its context: middleware may have started a transaction since.
     await (begun && !begun.joined ? handler() : incoming.run(handler));
   } catch (error) {
     incoming.fail();
@@ -77,14 +77,15 @@ export async function serve(
 }
 
 /**
- * Answers a request that ends a hold or belongs to another replica, and returns undefined for all others. `serve` does
- * that too, but CORS or authentication before it would answer first. So call this before all other middleware.
+ * Responds to a request that ends a hold or belongs to another replica, and returns undefined for any other request.
+ * Call this before all other middleware. `serve` handles these requests too, but CORS or authentication middleware in
+ * front of it would respond first.
  */
 export function intercept(service: Service, req: IncomingMessage, res: ServerResponse): Promise<void> | undefined {
   return service.intercept(headOf(req))?.then((reply) => send(reply, req, res));
 }
 
-/** Express's method-override and its routers change the method and the URL, and keep the originals. */
+/** Express's method-override and routers rewrite `method` and `url`, so use the saved originals where needed. */
 function headOf(req: IncomingMessage & { originalMethod?: string; originalUrl?: string }): RequestHead {
   return {
     method: req.originalMethod ?? req.method ?? "",
@@ -101,7 +102,8 @@ async function send(
 ): Promise<void> {
   if (holder && (await passToWorker(req, res, holder))) return;
 
-  // The sender must see this answer to try again, and may get a broken connection instead while it is still writing.
+  // Drain the request body first. A sender that is still writing might otherwise get a broken connection instead of
+  // this response, and would not know to resend.
   const willBeSentAgain = status === 421 || status === 429;
   if (willBeSentAgain) await finished(req.resume()).catch(() => {});
 
@@ -116,11 +118,11 @@ function attach(incoming: IncomingRequest, req: Message, res: ServerResponse): v
   if (incoming.holder) listenForWorkers(req, incoming.holder);
 }
 
-/** If a handler passed the header on, as a proxy does, the next service would prepare work that nobody commits. */
+/** Removes the header. If a handler forwarded it, the next service would prepare work that is never committed. */
 function hideHeader(req: IncomingMessage): void {
   if (req.headers[TRANSACTION_HEADER] === undefined) return;
 
-  // Node computes these two from rawHeaders when they are first read, so that must happen before it changes.
+  // Node builds these two objects lazily from rawHeaders, so access them before rawHeaders is modified.
   delete req.headers[TRANSACTION_HEADER];
   delete req.headersDistinct?.[TRANSACTION_HEADER];
 
@@ -130,9 +132,9 @@ function hideHeader(req: IncomingMessage): void {
   }
 }
 
-/** A body parser continues from the events of req, which would have the context of the socket. */
+/** Emits the events of `req` in the request's context. Body parsers would otherwise resume in the socket's context. */
 function bindEvents(incoming: IncomingRequest, req: IncomingMessage): void {
-  // A handler may begin its own transaction and listen inside it. Those listeners must not count as outside work.
+  // A handler may start its own transaction and add listeners inside it. Those listeners must run in that transaction.
   const transactions = new Map<unknown, IncomingRequest["run"]>();
   req.on("newListener", (event) => {
     if (!incoming.joined && inTransaction()) transactions.set(event, AsyncLocalStorage.snapshot());

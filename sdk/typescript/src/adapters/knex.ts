@@ -8,15 +8,15 @@ import { checkVersion } from "./versions.js";
 import { markWrapped, pooledConnections, wrapped } from "./wrapped.js";
 
 interface Connection {
-  /** Knex's mark for a connection that its pool must not hand out again. */
+  /** The flag with which Knex marks a connection that its pool must not reuse. */
   __knex__disposed?: boolean;
-  /** Only in mysql2. */
+  /** Exists only on mysql2 connections. */
   destroy(): void;
 }
 
 /**
- * Makes a Knex instance with the client `pg` or `mysql2` take part in transactions, and returns it. A second call with
- * the same instance does nothing.
+ * Makes a Knex instance participate in transactions, and returns the same instance. Its client must be `pg` or
+ * `mysql2`. Wrapping an instance twice has no effect.
  */
 export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptions = {}): K {
   checkVersion("knex");
@@ -44,7 +44,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
       exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
       release(connection, discard) {
         if (discard) {
-          // Knex would close it only when it is next taken, and it would keep its locks until then.
+          // Close the connection now. Knex would wait until the next checkout, and the locks would stay until then.
           connection.__knex__disposed = true;
           if (postgres) client.destroyRawConnection(connection).catch(() => {});
           else connection.destroy();
@@ -65,7 +65,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   return knex;
 }
 
-/** Outside a run, makes the callbacks inside the function of `knex.transaction()` wait for its end. */
+/** Outside a run, defers callbacks registered inside `knex.transaction()` until that transaction ends. */
 function followTransactions(client: Knex.Client, { areSavepoints = false } = {}): void {
   const begin = client.transaction;
 
@@ -76,7 +76,7 @@ function followTransactions(client: Knex.Client, { areSavepoints = false } = {})
     const followed = (trx: Knex.Transaction) => {
       followTransactions(trx.client, { areSavepoints: true });
 
-      // The transaction's promise does not tell: it also resolves after trx.rollback().
+      // Watch for rollbacks directly, because the transaction's promise also resolves after trx.rollback().
       let isRolledBack = false;
       const rollBack = trx.rollback;
       trx.rollback = (error) => {

@@ -5,10 +5,11 @@ import { intercept, serve } from "./http.js";
 type Middleware = (ctx: { req: IncomingMessage; res: ServerResponse }, next: () => Promise<unknown>) => unknown;
 
 /**
- * Lets the routes that the options name take part in their callers' transactions, as `serve` of `concordat/http`
- * describes. Call it before adding them. The requests that end a hold are answered before all middleware, also earlier one.
+ * Installs Koa middleware that lets the configured routes join their callers' transactions. Call this before adding
+ * your routes. Requests that end a hold are handled ahead of all other middleware, including any that was added
+ * earlier. See `serve` in `concordat/http` for how requests are handled.
  *
- * @throws {TypeError | RangeError} for an invalid option or key
+ * @throws {TypeError | RangeError} if an option or key is invalid
  */
 export function install(app: { middleware: unknown[] }, options: ServiceOptions = {}): void {
   const service = new Service(options);

@@ -4,9 +4,9 @@ import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import type { PoolOptions } from "./drivers/pool.js";
 
 /**
- * Makes a pool of `mysql2` or `mysql2/promise` take part in transactions, and returns it. Inside a run, all its
- * connections share that of the request's branch. Outside a run it works as before. A second call with the same pool
- * does nothing.
+ * Makes a `mysql2` or `mysql2/promise` pool participate in transactions, and returns the same pool. In a transaction,
+ * all connections that a request checks out share one real connection. Outside a transaction, the pool works as before.
+ * Wrapping a pool twice has no effect.
  */
 export function wrap<P extends mysql.Pool | PromisePool>(pool: P, options: PoolOptions = {}): P {
   const hasPromises = "pool" in pool;

@@ -5,27 +5,28 @@ import { incomingOf } from "./http.js";
 import { isInstalled, unsupportedVersion } from "./versions.js";
 import { markWrapped } from "./wrapped.js";
 
-/** The arguments of the handler that has failed. Fastify's request has that of node:http in `raw`. */
+/** The arguments of the failed handler. With Fastify, the node:http request is in `raw`. */
 interface Host {
   getArgByIndex(index: 0): (IncomingMessage & { raw?: IncomingMessage }) | undefined;
 }
 
-/** The private part of NestJS that this file needs. It passes an exception to the application's filters. */
+/** The internal NestJS class that passes exceptions to the application's filters. */
 interface ExceptionsHandler {
   next?(exception: unknown, host: Host): unknown;
 }
 
-/** The result of the search for NestJS, which is slow. */
+/** Caches the lookup of NestJS, which is slow. */
 let installed: { handler?: ExceptionsHandler } | undefined;
 
 /**
- * An exception filter may answer with a redirect or 200, and the half-done work of the failed handler must not commit.
- * An interceptor would miss the exceptions of guards and middleware, and an application that forgot it would commit them.
+ * Detects exceptions before NestJS's filters handle them. A filter may respond with a redirect or status 200, but the
+ * failed handler's partial work must not commit. An interceptor would not be enough: it misses exceptions from guards
+ * and middleware, and an application could forget to install it.
  *
- * Call it at the start, and for each request that joins, since the application may load NestJS later than this library.
+ * Call this at startup and for every transactional request, because NestJS may be loaded after this library.
  */
 export function watchNestExceptions(): void {
-  // NestJS begins by loading reflect-metadata. Without that it is not in use, and its modules could not even be loaded.
+  // NestJS loads reflect-metadata first. If that is missing, NestJS is not in use, and loading its modules would fail.
   if (!("getOwnMetadata" in Reflect)) return;
 
   installed ??= { handler: installedHandler() };

@@ -3,8 +3,9 @@ import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
 import type { PoolOptions } from "./drivers/pool.js";
 
 /**
- * Makes a pool take part in transactions, and returns it. Inside a run, all its clients share the connection of the
- * request's branch. Outside a run it works as before. A second call with the same pool does nothing.
+ * Makes a `pg` pool participate in transactions, and returns the same pool. In a transaction, all clients that a
+ * request checks out share one real connection. Outside a transaction, the pool works as before. Wrapping a pool twice
+ * has no effect.
  */
 export function wrap<P extends pg.Pool>(pool: P, options: PoolOptions = {}): P {
   instrumentPg(pg);

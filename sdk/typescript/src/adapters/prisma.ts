@@ -1,6 +1,6 @@
-// Prisma collects some operations of one tick, and sends all of them in the context of the first. A request could so
-// read or write in the transaction of another. No public extension point controls that, so this file uses private
-// parts of Prisma 7 to give each request its own batches.
+// Prisma batches some operations issued in the same tick, and sends the batch in the async context of the first one.
+// One request could therefore read or write in another request's transaction. No public extension point controls this,
+// so this file uses Prisma 7 internals to give each request its own batches.
 
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
@@ -23,13 +23,13 @@ interface PrivateParts {
 }
 
 /**
- * Makes a Prisma client, its pool and all its extensions take part in transactions, and returns it. A second call with
- * the same client does nothing.
+ * Makes a Prisma client, including its pool and all its extensions, participate in transactions, and returns the same
+ * client. Wrapping a client twice has no effect.
  *
  * @example
  * const prisma = wrap(new PrismaClient({ adapter: new PrismaPg(new pg.Pool(config)) }));
  *
- * @throws {TypeError} unless it is Prisma 7, and its adapter was given a pool of `pg`
+ * @throws {TypeError} if the version is not Prisma 7, or if the adapter was not created with a `pg` pool
  */
 export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, options: PoolOptions = {}): Prisma {
   const { _clientVersion: version, _engineConfig: config, _requestHandler: handler } = prisma as PrivateParts;
@@ -43,7 +43,8 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
   wrapPool(pool, options);
   if (!markWrapped(handler)) return prisma;
 
-  // Outside a run, the callbacks inside $transaction() wait for its end. The client of a transaction has no $connect.
+  // Outside a run, defer callbacks registered inside $transaction() until it ends. A client without $connect belongs to
+  // a transaction, so calling $transaction() on it creates a savepoint.
   const begin = prisma.$transaction as (...args: unknown[]) => Promise<unknown>;
   prisma.$transaction = function (this: { $connect?: unknown }, ...args: unknown[]) {
     return followTransaction(begin.bind(this), args, !this.$connect);

@@ -3,19 +3,20 @@ import { messageOf } from "../wire/errors.js";
 import { markWrapped } from "./wrapped.js";
 
 /**
- * Keeps the failure of a run from ending the process. Call it once at the start if your handlers start work that they
- * neither await nor catch. It replaces `process.emit`.
+ * Prevents a failed transaction from crashing the process with an unhandled rejection. Call this once at startup if
+ * your handlers start work that they neither await nor catch. It patches `process.emit`.
  *
- * Code such as `void db.insert(audit)` is safe without a transaction, but in one it rejects whenever the run has a
- * conflict or is cancelled. The promise is the ORM's, so the library cannot give it a handler. After this call, every
- * unhandled rejection in such a request becomes a `ConcordatWarning`, also one that has another cause. Listeners of
- * `unhandledRejection` do not see those.
+ * Code such as `void db.insert(audit)` is safe outside a transaction, but inside one it rejects whenever the run has a
+ * conflict or is cancelled. The ORM creates that promise, so the library cannot attach a handler to it. After this
+ * call, every unhandled rejection in such a request becomes a `ConcordatWarning`, even if it has an unrelated cause.
+ * `unhandledRejection` listeners do not see these rejections.
  */
 export function tolerateRefusedWork(): void {
   if (!markWrapped(process)) return;
 
-  // A listener cannot do this: it would turn off Node's default for all other rejections, and the application's own
-  // listener would still exit. Node reports a rejection in the context of its promise.
+  // Adding a listener would not work: it would disable Node's default handling of all other rejections, and the
+  // application's own listener could still exit. Node emits the event in the rejected promise's context, which
+  // identifies the request.
   const emit = process.emit as (...args: unknown[]) => boolean;
 
   Reflect.set(process, "emit", function (this: unknown, event: unknown, ...args: unknown[]) {

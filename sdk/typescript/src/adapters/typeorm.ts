@@ -10,14 +10,15 @@ import { checkVersion } from "./versions.js";
 import { markWrapped } from "./wrapped.js";
 
 /**
- * Makes a DataSource of the type `postgres`, `mysql` or `mariadb` take part in transactions, and returns it. It may be
- * initialized before or afterwards. If it is strict, initialize it in `outside`.
+ * Makes a `postgres`, `mysql` or `mariadb` DataSource participate in transactions, and returns the same DataSource. You
+ * can initialize it before or after wrapping it. With the `strict` option, initialize it inside `outside()`.
  *
- * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. If the run rolls back instead, the
- * subscriber gets `afterTransactionRollback`. Both events have the query runner that has committed, which then has
- * another connection. The query cache is neither read nor filled.
+ * In a transaction, subscribers receive `afterTransactionCommit` only after the global commit, or
+ * `afterTransactionRollback` if the run rolls back. Both events carry the query runner that made the local commit,
+ * which by then uses a different connection. Transactions bypass the query cache.
  *
- * @throws {TypeError} for another type, for replication, or for an unsupported version of TypeORM or its driver
+ * @throws {TypeError} if the database type, the TypeORM version or the driver version is not supported, or if the
+ * DataSource uses replication
  */
 export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSource {
   checkVersion("typeorm");
@@ -31,7 +32,7 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
   else instrumentMysql2(driver.mysql);
   if (!markWrapped(dataSource)) return dataSource;
 
-  // Each initialize() creates a new pool.
+  // Wrap the pool lazily, because each initialize() creates a new one.
   const obtain = driver.obtainMasterConnection.bind(driver);
   driver.obtainMasterConnection = () => {
     if ("postgres" in driver && driver.master) wrapPgPool(driver.master, options);
@@ -55,7 +56,7 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
   return dataSource;
 }
 
-/** Outside a run, makes the callbacks inside `manager.transaction()` wait for its end. */
+/** Outside a run, defers callbacks registered inside `manager.transaction()` until that transaction ends. */
 function followTransactions(manager: EntityManager): EntityManager {
   const begin = manager.transaction.bind(manager) as (...args: unknown[]) => Promise<never>;
   manager.transaction = (...args: unknown[]) =>
@@ -63,7 +64,7 @@ function followTransactions(manager: EntityManager): EntityManager {
   return manager;
 }
 
-/** A run must read its own writes, and other requests must not see those before the commit. */
+/** Bypasses the query cache in a run, which must read its own writes without exposing them to other requests. */
 function bypassCache({ queryResultCache: cache }: DataSource): void {
   if (!cache) return;
   const get = cache.getFromCache.bind(cache);
@@ -83,7 +84,7 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
     const request = current();
     if (!request) return broadcastNow(result);
 
-    // TypeORM also announces the release of a savepoint, which the transaction around it may still roll back.
+    // TypeORM also fires this event when a savepoint is released, although the outer transaction may still roll back.
     const { data, isTransactionActive: isSavepoint } = runner;
     const later = (event: EndEvent) => () => broadcastLater(dataSource, runner, data, event);
 
@@ -94,7 +95,7 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
         isSavepoint ? request.turns.openScopes : [],
       );
     }
-    // A rollback is announced once, for the whole transaction.
+    // Fire the rollback event only once, for the whole transaction.
     if (!isSavepoint && dataSource.subscribers.some((subscriber) => subscriber.afterTransactionRollback)) {
       request.effects.addCallback(later("AfterTransactionRollback"), "rollback", []);
     }
@@ -102,8 +103,9 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
 }
 
 /**
- * Subscribers recognize a transaction by its query runner, and may query through it. By the end of the run it has lost
- * the branch's connection, and is usually released. So it borrows the connection of a new runner for the event.
+ * Fires a deferred event on the original query runner, which subscribers use to identify the transaction and to run
+ * queries. That runner no longer has the branch's connection and is usually released, so it borrows a new runner's
+ * connection during the event.
  */
 async function broadcastLater(
   dataSource: DataSource,

@@ -1,10 +1,10 @@
-// The versions that the adapters support. package.json accepts any version of these packages, because npm would
-// otherwise refuse to install the library beside an old one that the application never wraps.
+// The package versions that the adapters support. They are checked at run time rather than in package.json, because npm
+// would otherwise refuse to install the library alongside an old package that the application never wraps.
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 
-/** The first supported version of each package, and the first that is too new. */
+/** The supported range of each package: the minimum version (inclusive) and the maximum (exclusive). */
 const SUPPORTED = {
   "@nestjs/core": ["10", "13"],
   "@prisma/client": ["7", "8"],
@@ -20,8 +20,8 @@ const SUPPORTED = {
 type Package = keyof typeof SUPPORTED;
 
 /**
- * Throws unless a package has a supported version. Pass the version if the application's object tells it. Otherwise it
- * is that of the installed package. A bundle has no installed packages, so only the adapters' other checks apply there.
+ * Throws if a package's version is not supported. Pass `version` if the application's object exposes it; it defaults to
+ * the installed version. In a bundle, no installed version can be found, so only the adapters' other checks apply.
  */
 export function checkVersion(name: Package, version = installedVersion(name)): void {
   if (version === undefined) return;
@@ -31,7 +31,7 @@ export function checkVersion(name: Package, version = installedVersion(name)): v
   if (!isAtLeast(first) || isAtLeast(tooNew)) throw unsupportedVersion(name, version);
 }
 
-/** The error for a package whose version is not supported, or that lacks a private part which its adapter needs. */
+/** Returns the error for a package that has an unsupported version, or lacks an internal API that its adapter needs. */
 export function unsupportedVersion(name: Package, version = installedVersion(name)): TypeError {
   const [first, tooNew] = SUPPORTED[name];
   return new TypeError(
@@ -42,12 +42,12 @@ export function unsupportedVersion(name: Package, version = installedVersion(nam
 
 export const isInstalled = (name: Package) => installedVersion(name) !== undefined;
 
-/** Some packages do not export their package.json, so `require` cannot load it. */
+/** Reads package.json from disk, because some packages do not export it for `require`. */
 function installedVersion(name: Package): string | undefined {
   for (const directory of module.paths ?? []) {
     try {
       return JSON.parse(readFileSync(join(directory, name, "package.json"), "utf8")).version;
-    } catch {} // it may be in the next directory
+    } catch {} // try the next directory
   }
   return undefined;
 }

@@ -1,12 +1,12 @@
 import { processWide } from "../support/globals.js";
 
-/** The pools, clients and drivers that are wrapped already. */
+/** The pools, clients and drivers that have already been wrapped. */
 export const wrapped = processWide("wrapped", new WeakSet<object>());
 
-/** The connections of wrapped pools, each with the number of statements that it was given. */
+/** The connections of wrapped pools, and the number of statements sent on each. */
 export const pooledConnections = processWide("connections", new WeakMap<object, { statements: number }>());
 
-/** Marks an object as wrapped, and returns false if it was already. */
+/** Marks an object as wrapped. Returns false if it was already marked. */
 export function markWrapped(object: object): boolean {
   if (wrapped.has(object)) return false;
   wrapped.add(object);

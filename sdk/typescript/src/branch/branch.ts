@@ -1,3 +1,26 @@
+// This directory runs one database's part of a distributed transaction, called a "branch", on a connection from the
+// application's own pool.
+//
+// A service must promise that its work can commit before it knows whether the other services will succeed. It therefore
+// ends its database transaction with a prepare instead of a commit. A prepared transaction is durable and keeps its
+// locks, and another connection can commit it or roll it back later.
+//
+// For example, a handler debits an account in PostgreSQL:
+//
+// 1. On first use, the branch takes a connection, sends BEGIN, and calls the stored routine begin_branch with the run's
+//    id and timeouts. Its state changes from "new" to "running".
+// 2. The handler's UPDATE runs on that connection.
+// 3. The handler responds. The branch writes a marker row, which later proves whether it committed, and sends PREPARE
+//    TRANSACTION. It is now "prepared", and its name goes to the caller as a "receipt".
+// 4. The connection returns to the pool. Once the cluster has decided, the database's agent sends COMMIT PREPARED or
+//    ROLLBACK PREPARED. A caller does this itself for its own branches.
+//
+// If the handler fails, the branch is rolled back at step 3, and is "ended". A branch that only read normally ends
+// there too, without a receipt.
+//
+// prepare.ts, one-phase.ts and settle.ts finish a branch, and postgres.ts and mysql.ts supply the SQL. See
+// docs/design/libraries/branch.md.
+
 import type { EventEmitter } from "node:events";
 import { race, within } from "../support/time.js";
 import { messageOf } from "../wire/errors.js";
@@ -8,21 +31,21 @@ import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
 import { explain, isFromDatabase, isSecondCall, type Step } from "./sql-error.js";
 
-/** The version of the database's routines that this library needs. */
+/** The version of the stored routines that this library requires. */
 const SCHEMA_VERSION = 1;
 
-/** How long one of the library's own steps may take before its connection counts as dead, in ms. */
+/** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
 export const STEP_TIMEOUT = 5000;
 
-/** What has become of a one-phase commit. The cause is the error after which the outcome is unknown. */
+/** The outcome of a one-phase commit. If it is unknown, `cause` is the error that the commit returned. */
 export interface OnePhase {
   outcome: "committed" | "rolled-back" | "unknown";
   cause?: unknown;
 }
 
 /**
- * One database transaction on a connection of one pool, from its begin to its end: see prepare.ts, one-phase.ts and
- * settle.ts. It does not know the request that uses it, but gets a scope. Only one method that sends SQL may run at a time.
+ * One database transaction on a pooled connection. A branch sees its request only through a {@link BranchScope}.
+ * Methods that send SQL must not run concurrently.
  */
 export class Branch implements BranchState {
   readonly protocol: Protocol;
@@ -30,51 +53,51 @@ export class Branch implements BranchState {
   state: "new" | "running" | "prepared" | "ended" = "new";
   receipt = "";
   qualifier = "";
-  /** Until when a service asks for its outcome, in ms since 1970, or 0. It is set before the prepare. */
+  /** The Unix time in milliseconds until which the service polls for the outcome, or 0. Set before the prepare. */
   watchedUntil = 0;
-  /** Its prepare has been sent. */
+  /** Whether the prepare has been sent, even if it then failed. */
   mayBePrepared = false;
-  /** Is set if it has asked the database to commit in one phase. */
+  /** Set if a one-phase commit was attempted. */
   onePhase?: OnePhase;
   /** The database has confirmed the rollback of the running branch. */
   rolledBack = false;
-  /** Why the branch cannot go on. */
+  /** The error that made the branch unusable. */
   lost?: Error;
-  /** The request's failure has happened in this database. */
+  /** Whether the request's failure occurred in this database. */
   causedFailure = false;
-  /** The request that began it has declared it independent. */
+  /** Whether the request that began the branch was declared independent. */
   independent = false;
-  /** Its isolation level, unless that is the session's default and nobody has asked for it. */
+  /** The branch's isolation level. Undefined if it uses the session's default and that has not been queried yet. */
   knownIsolation?: IsolationLevel;
-  /** The number of calls in a held branch, and otherwise 0. Each has a savepoint, which stays open. */
+  /** The number of calls on a held branch, each of which has an open savepoint. 0 if the branch is not held. */
   depth: number;
-  /** An earlier call has used it, whose work cannot be repeated without a retry of the run. */
+  /** Whether the branch contains work from earlier calls, which only a retry of the whole run can redo. */
   hasEarlierCalls = false;
-  /** Is called once, when the connection has left the branch. */
+  /** Called once, when the branch releases its connection. */
   onRelease?: () => void;
 
-  // The user of the branch says what the application has sent.
+  // What the application's statements have done. The localtx layer updates these fields.
 
   /** An INSERT, UPDATE or DELETE has succeeded. */
   modifiedRows = false;
   /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
   mayHaveRead = false;
-  /** How many statements of all its requests have looked like writes. */
+  /** The number of statements that looked like writes, across all calls. */
   writeStatements = 0;
-  /** A statement of the current request has failed, has written, or has looked like a write. */
+  /** A statement of the current request failed, wrote, or looked like a write. */
   seemsWritten = false;
-  /** The current request has set a lock timeout of its own, and so expects that error. */
+  /** The current request set its own lock timeout, and therefore expects lock timeout errors. */
   ownLockTimeout = false;
   /** The session may have state that the application did not mean to leave in the pool. */
   dirtySession = false;
 
-  /** An earlier local transaction or call has chosen the level, which may be weaker than the session's default. */
+  /** An earlier local transaction or call chose the isolation level, which may be weaker than the session's default. */
   #isolationIsLocal = false;
   #deferred: string[] = [];
   #rejectQuery?: (error: unknown) => void;
   #inStatement = false;
 
-  /** A held branch stays open between calls. The dialect differs from the pool's only in test mode. */
+  /** A `held` branch stays open between calls. `dialect` is the pool's dialect, except in test mode. */
   constructor(
     public scope: BranchScope,
     readonly pool: Pool,
@@ -103,14 +126,15 @@ export class Branch implements BranchState {
     this.defer(this.callSavepoint);
   }
 
-  /** Makes `seemsWritten` cover the writes of stored functions, which only the database knows of. */
+  /** Updates `seemsWritten` with writes made by stored functions, which only the database can detect. */
   async noteHiddenWrites(): Promise<void> {
     if (this.state === "running") this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
   }
 
   /**
-   * Takes a connection. Pools can deadlock as locks do, so a run that may hold something waits for a busy pool only as
-   * long as for a lock. Opening a new connection is no such wait.
+   * Acquires a connection. Waiting for a pool can deadlock just like waiting for a lock, so if the run may already hold
+   * locks (`mayDeadlock`), an exhausted pool causes a conflict after `scope.poolTimeout`. That limit does not apply to
+   * opening a new connection.
    */
   async connect(mayDeadlock: boolean): Promise<void> {
     const { scope, pool } = this;
@@ -137,16 +161,17 @@ export class Branch implements BranchState {
       this.connection = await within(timeout, signal, (signal) => race(acquired, signal));
       this.connection.on("error", this.sever);
     } catch (error) {
-      // A pool cannot cancel a wait, so the connection may still come.
+      // Pools cannot cancel a checkout, so release the connection if it arrives later.
       acquired.then((connection) => this.pool.release(connection, false)).catch(() => {});
       throw error;
     }
   }
 
   /**
-   * Decides whether the session of a branch that has succeeded may return to the pool. The application has left a
-   * released connection as it intended, but can no longer reset one that it still has. In a hold, the reset may have
-   * been part of a call that was undone.
+   * Decides whether a successful branch's connection may be reused. If the application released its connections, it
+   * left the session as it intended. But it can no longer reset a session that it changed through a connection that it
+   * still holds (`hasChangedState`). In a hold, a changed session is never reused, because the reset may have been
+   * rolled back with its call.
    */
   noteEndOfWork(hasChangedState: boolean): void {
     if (!this.held) this.dirtySession = hasChangedState;
@@ -173,7 +198,7 @@ export class Branch implements BranchState {
     this.release(true);
   };
 
-  /** Closes the connection if work of the application does not end soon. It needs no turn. */
+  /** Closes the connection if an application statement is still running after 100 ms. Safe to call at any time. */
   interrupt(): void {
     const { scope } = this;
 
@@ -181,7 +206,7 @@ export class Branch implements BranchState {
       if (!this.#inStatement || this.scope !== scope) return;
       this.sever(this.scope.signal.reason);
 
-      // The database may go on with the statement, and keep its locks.
+      // The server may keep running the statement, and keep holding its locks.
       const kill = this.qualifier && this.dialect.kill?.(this.qualifier);
       if (kill) void this.#sendAside(kill).catch(() => {});
     }, 100).unref();
@@ -198,7 +223,7 @@ export class Branch implements BranchState {
     );
   }
 
-  /** Runs work of the application, which `interrupt` may cut short. */
+  /** Runs application work that `interrupt` is allowed to abort. */
   async interruptible<T>(work: () => Promise<T>): Promise<T> {
     this.#inStatement = true;
     try {
@@ -208,14 +233,14 @@ export class Branch implements BranchState {
     }
   }
 
-  /** Closes the connection if a step hangs. */
+  /** Runs `step`, and closes the connection if it takes longer than both `timeout` and STEP_TIMEOUT. */
   limit<T>(timeout: number, step: () => Promise<T>): Promise<T> {
     const hang = () => this.sever(new Error("the database did not answer"));
     const timer = setTimeout(hang, Math.max(timeout, STEP_TIMEOUT));
     return step().finally(() => clearTimeout(timer));
   }
 
-  /** Rejects when the connection is closed, after which a driver may never answer. */
+  /** Runs a query on the connection. Rejects if the connection is closed, because the driver might never respond. */
   send<T>(query: (connection: EventEmitter) => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       if (!this.connection) throw this.lost;
@@ -224,7 +249,7 @@ export class Branch implements BranchState {
     });
   }
 
-  /** Sends statements before the next one. That saves round trips if the dialect batches statements. */
+  /** Queues statements to be sent before the next query. This saves round trips if the dialect supports batching. */
   defer(...statements: string[]): void {
     this.#deferred.push(...statements);
   }
@@ -233,7 +258,10 @@ export class Branch implements BranchState {
     this.#deferred = [];
   }
 
-  /** Like defer. The result takes them back and returns true, unless they have been sent or others have followed. */
+  /**
+   * Like `defer`, but returns a function that removes the statements from the queue. That function returns false if it
+   * is too late, because they have been sent or other statements were queued after them.
+   */
   deferRevocably(...statements: string[]): () => boolean {
     const queue = this.#deferred;
     const length = queue.push(...statements);
@@ -245,7 +273,10 @@ export class Branch implements BranchState {
     };
   }
 
-  /** Runs statements of the library until one fails, and returns the rows of the last, separated by spaces. */
+  /**
+   * Sends the queued statements followed by `statements`, stopping at the first error. Returns the last statement's
+   * rows, joined with spaces.
+   */
   async sql(...statements: string[]): Promise<string> {
     const all = [...this.#deferred, ...statements];
     this.#deferred = [];
@@ -267,7 +298,7 @@ export class Branch implements BranchState {
     return rows.join(" ");
   }
 
-  /** Like sql, between the application's statements. After an error the branch's state is unknown, so it is lost. */
+  /** Like `sql`, for use between application statements. An error leaves the state unknown, so the branch is lost. */
   async step(...statements: string[]): Promise<string> {
     if (this.lost) throw this.lost;
     try {
@@ -278,9 +309,9 @@ export class Branch implements BranchState {
     }
   }
 
-  /** Returns the error for the application after one of the library's own statements has failed. */
+  /** Translates an error from one of the library's own statements into an error for the application. */
   explain(cause: unknown, step: Step): Error {
-    this.causedFailure = !isSecondCall(cause); // a second call names its participant itself
+    this.causedFailure = !isSecondCall(cause); // a second-call error already names its participant
     return explain(cause, step, this.scope, this.hasEarlierCalls);
   }
 
@@ -298,7 +329,7 @@ export class Branch implements BranchState {
     this.qualifier = qualifier;
   }
 
-  /** Begins the branch if necessary. It fails the run if the branch has a weaker isolation level than wanted. */
+  /** Begins the branch if necessary. Fails the run if the branch's isolation level is weaker than `wanted`. */
   async ensureRunning(wanted?: IsolationLevel | "default"): Promise<void> {
     if (this.lost) throw this.lost;
     const { scope } = this;
@@ -309,7 +340,7 @@ export class Branch implements BranchState {
       this.independent = scope.independent;
       return this.protocol.begin(this.#chooseIsolation(level)).catch((error: Error) => {
         scope.failures.unavailable ||= !scope.failures.failure && !scope.signal.aborted;
-        this.lost ??= error; // outside a transaction, later statements would commit by themselves
+        this.lost ??= error; // with no transaction open, later statements would autocommit
         throw error;
       });
     }
@@ -319,7 +350,7 @@ export class Branch implements BranchState {
       level = await this.#defaultIsolation();
     }
 
-    // The route of a later call may ask for more than the one that has begun the branch.
+    // A later call's route may require a stricter level than the route that began the branch.
     if (scope.isolation && (!level || isStricter(scope.isolation, level))) level = scope.isolation;
     if (!level || !isStricter(level, await this.isolation())) return;
 
@@ -333,7 +364,7 @@ export class Branch implements BranchState {
     );
   }
 
-  /** Returns the level with which the branch starts: the stricter of the route's and its first local transaction's. */
+  /** Chooses the branch's isolation level: the stricter of the route's and the first local transaction's. */
   #chooseIsolation(wanted?: IsolationLevel): IsolationLevel | undefined {
     const route = this.scope.isolation;
     this.knownIsolation = !wanted || (route && isStricter(route, wanted)) ? route : wanted;
@@ -347,7 +378,7 @@ export class Branch implements BranchState {
     return this.knownIsolation;
   }
 
-  /** Reports whether that level promises to prevent lost updates. */
+  /** Reports whether the branch's isolation level guarantees that no update is lost. */
   async preventsLostUpdates(): Promise<boolean> {
     const level = await this.isolation();
     const { selectSnapshotIsolation } = this.dialect;
@@ -367,7 +398,7 @@ export class Branch implements BranchState {
     return selectWriteCounters ? this.step(selectWriteCounters) : "";
   }
 
-  /** Takes an earlier result of `writeCounters`. A counter that cannot be read counts as a write. */
+  /** Compares the write counters with an earlier result of `writeCounters`. Unreadable counters count as a write. */
   async hasWrittenSince(counters?: string): Promise<boolean> {
     const current = await this.writeCounters();
     const isUnreadable = current === "" && this.dialect.selectWriteCounters !== undefined;

@@ -1,54 +1,55 @@
-// Only the dialects know which database it is. All other code asks them what the database can do.
+// The interfaces that hide the differences between databases. Code outside the dialects tests for a capability, never
+// for a particular product.
 
 import type { IsolationLevel } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
 
-/** Names the lexical rules and the commands of a database, for the scanner of SQL texts. MariaDB has those of MySQL. */
+/** Selects the grammar for the SQL scanner. MariaDB uses "mysql". */
 export type Syntax = "postgres" | "mysql";
 
-/** What a database can do, and the SQL for it. An absent member means that it cannot, or need not. */
+/** A database's behavior and SQL. An optional member is absent if the database does not support or need it. */
 export interface Dialect {
   readonly syntax: Syntax;
-  /** One round trip takes several statements. */
+  /** Whether several statements can be sent in one round trip. */
   readonly batchesStatements: boolean;
-  /** A savepoint hides an earlier one of its name until it is released, instead of replacing it. */
+  /** Whether reusing a savepoint's name shadows the earlier savepoint, instead of replacing it. */
   readonly nestsSavepoints: boolean;
-  /** After a failed statement only a rollback works. Otherwise that statement is undone alone. */
+  /** Whether a failed statement aborts the transaction until a rollback. If not, only that statement is undone. */
   readonly errorAborts: boolean;
-  /** The rollback to a savepoint releases the row locks since then. */
+  /** Whether rolling back to a savepoint releases the row locks acquired since it was set. */
   readonly rollbackReleasesLocks: boolean;
-  /** Each change of the session is a setting with a name, and belongs to the transaction. */
+  /** Whether all session state consists of named settings, which a rollback restores. */
   readonly rollbackUndoesSettings: boolean;
-  /** At REPEATABLE READ, its default, the first read that takes no lock fixes the snapshot of the branch. */
+  /** Whether the first non-locking read fixes the branch's snapshot at the default level, REPEATABLE READ. */
   readonly sharesSnapshot: boolean;
-  /** BEGIN commits an open transaction. Otherwise it is ignored in one. */
+  /** Whether BEGIN inside a transaction commits that transaction, instead of being ignored. */
   readonly beginCommits: boolean;
-  /** SET TRANSACTION outside a transaction applies to the next one. */
+  /** Whether SET TRANSACTION outside a transaction applies to the next transaction. */
   readonly setsNextTransaction: boolean;
   /** How many savepoints with writes a transaction can have before it slows down other sessions. */
   readonly cachedSubtransactions?: number;
 
-  /** Makes the present savepoint read-only. */
+  /** A statement that makes the current savepoint read-only. */
   readonly setReadOnly?: string;
-  /** Does that if it is the session's default. */
+  /** Like `setReadOnly`, but effective only if the session defaults to read-only. */
   readonly applyReadOnlyDefault?: string;
-  /** Returns "1" if that is the default, in a database without read-only savepoints. */
+  /** A query that returns "1" if the session defaults to read-only. For databases without read-only savepoints. */
   readonly selectReadOnlyDefault?: string;
   readonly selectDefaultIsolation: string;
-  /** Returns "ON" if REPEATABLE READ prevents lost updates. It is absent if that always does. */
+  /** A query that returns "ON" if REPEATABLE READ prevents lost updates. Absent if that level always does. */
   readonly selectSnapshotIsolation?: string;
-  /** Returns a value that changes whenever the session writes a row, or no row if a counter is missing. */
+  /** A query whose result changes whenever the session writes a row. It returns no row if a counter is missing. */
   readonly selectWriteCounters?: string;
-  /** Ends the statement of a branch, which would otherwise go on after its connection is closed. */
+  /** Returns SQL that stops a branch's statement, which would otherwise keep running after its connection closes. */
   kill?(qualifier: string): string;
 
-  /** What to do about a change of the session that the end of a call cannot undo. */
+  /** Advice for the error that occurs when a call in a hold changes the session irreversibly. */
   readonly irreversibleChangeAdvice: string;
 
   protocol(branch: BranchState): Protocol;
 }
 
-/** What a protocol uses of its branch. The class Branch documents the members. */
+/** The part of a branch that a Protocol may use. The members are documented in the Branch class. */
 export interface BranchState {
   readonly pool: object;
   readonly connection?: object;
@@ -73,63 +74,74 @@ export interface BranchState {
   hasWrittenSince(counters?: string): Promise<boolean>;
 }
 
-/** The statements that begin and end one branch: in PostgreSQL, in MariaDB and MySQL, or in test mode. */
+/** Sends the SQL that begins and ends one branch. Implemented for PostgreSQL, MariaDB and MySQL, and test mode. */
 export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
-  /** Follows the error of a round trip. If a deferred begin has failed and can be corrected, it returns what to send instead. */
+  /** Called when a batch fails. If the batch contained a begin that can be retried, returns the batch to resend. */
   beginAgain?(error: unknown, statements: string[]): string[] | undefined;
-  /** Precedes a statement that does not look like a write. */
+  /** Called before each statement that does not look like a write. */
   beforeRead?(): Promise<void>;
-  /** Directly precedes a statement, so that the application's session locks last until the global commit. */
+  /** Called right before each statement, to make the application's session locks last until the global commit. */
   keepLocks?(changesSessionLocks: boolean): Promise<void>;
-  /** Ends a branch that only read and need not be prepared, and returns true. Any other then has a receipt. */
+  /**
+   * If the branch only read and need not be prepared, ends it and returns true. Otherwise makes sure that the branch
+   * has a receipt, and returns false.
+   */
   endIfOnlyRead(mustPrepare: boolean): Promise<boolean>;
-  /** Follows endIfOnlyRead, if that has not ended the branch. In a serializable run, it also validates the branch. */
+  /** Prepares the branch after `endIfOnlyRead` returned false. In a serializable run, also validates the branch. */
   prepare(): Promise<void>;
-  /** Takes the place of prepare. It sends nothing after the commit, so that no later error can pass for one of the commit. */
+  /**
+   * Commits instead of preparing. The commit must be the last statement sent, so that a later error cannot be mistaken
+   * for a failed commit.
+   */
   commitOnePhase(): Promise<void>;
   rollBack(): Promise<void>;
-  /** Makes the session fit for the pool's next user, after a one-phase commit or a rollback. If it throws, that is closed. */
+  /** Resets the session for reuse after a one-phase commit or a rollback. If this throws, the connection is closed. */
   cleanUp?(): Promise<void>;
   /** Commits or rolls back after the prepare. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
   /** Returns "prepared", "committed", "absent", "expired" or "unknown". */
   outcome?(): Promise<string>;
-  /** Ends one call of a held branch, so that the next does not inherit its settings. */
+  /** Ends one call on a held branch, so that the next call does not inherit its settings. */
   endCall?(): Promise<void>;
-  /** Reports whether that call has written, although all its statements looked like reads. */
+  /** Asks the database whether the current call has written, even if all its statements looked like reads. */
   callHasWritten?(): Promise<boolean>;
-  /** Returns the participants, separated by "+", if a level protects reads. The level is a literal or NULL. */
+  /**
+   * Returns the database's participants, joined with "+", if the isolation level prevents lost updates. `level` is a
+   * quoted SQL literal, or NULL for the session's default.
+   */
   protectedReads?(level: string): Promise<string>;
-  /** Returns the name of the database in the cluster. It needs a session outside a transaction. */
+  /** Returns the database's participant name. Must be called with no transaction open. */
   participant?(): Promise<string>;
-  /** Present if savepoints undo settings and can be read-only. Otherwise write counters must tell what was written. */
+  /** Present if savepoints undo settings and can be read-only. Otherwise writes are detected with write counters. */
   savepoints?: SavepointRoutines;
 }
 
-/** What it takes to make a savepoint behave like a transaction. */
+/** The operations that make a savepoint behave like a transaction of its own. */
 export interface SavepointRoutines {
   /** Reports whether anything has written or locked a row in the current local transaction. */
   hasWritten(): Promise<boolean>;
-  /** Precedes a statement that changes these settings, and remembers their values. */
+  /** Saves the current values of the settings that the next statement will change. */
   saveSettings(local: string[], session: string[]): Promise<void>;
-  /** Follows a statement that has changed these settings for the session, so that their new values stay. */
+  /** Called after a statement changes session-level settings, so that their new values are kept. */
   keepSettings(session: string[]): void;
-  /** Ends the settings of a transaction that commits, also a function's, at the latest before the next statement. */
+  /** Undoes a committed transaction's local settings, including those set by functions, before the next statement. */
   restoreSettings(): void;
-  /** Sets aside the settings of an open transaction, and returns them for resumeSettings. "" is none. */
+  /** Temporarily undoes an open transaction's settings. Returns the state for `resumeSettings`, or "" if none. */
   suspendSettings(): Promise<string>;
-  /** Like suspendSettings, inside a savepoint that will be rolled back. It needs no round trip. */
+  /** Like `suspendSettings`, for use inside a savepoint that will be rolled back. Needs no extra round trip. */
   hideSettings(): void;
   resumeSettings(state: string): void;
   /** Absent in test mode. */
   readonly shared?: SharedSavepoints;
 }
 
-/** What it takes to let plain reads share a savepoint. */
+/** The operations that let consecutive plain reads share a savepoint. */
 export interface SharedSavepoints {
-  /** Reports whether anything has written or locked a row in the branch, also in a savepoint that was rolled back. */
+  /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
   branchHasWritten(): Promise<boolean>;
-  /** Returns what compares the settings, if necessary, at the end of a savepoint of one read, or of several. */
+  /**
+   * Returns any statements needed to check settings when the savepoint ends. `isShared` means several reads used it.
+   */
   endOfReads(isShared: boolean): string[];
 }

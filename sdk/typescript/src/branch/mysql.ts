@@ -9,10 +9,16 @@ const databases = new WeakMap<object, string>();
 /** The pools whose server is MariaDB. */
 const mariadbPools = new WeakSet<object>();
 
-/** The participant of each pool's last branch. A begin that is refused, as during a drain, returns no name for the report. */
+/**
+ * The participant name last seen on each pool. Reports need it when a begin is refused, for example during a drain,
+ * because the database then returns no name.
+ */
 const participants = new WeakMap<object, string>();
 
-/** MariaDB executes only the comments with M!, and MySQL only those with its version. */
+/**
+ * The dialect of MariaDB and MySQL. Where their SQL differs, it uses executable comments: MariaDB runs only those
+ * marked `M!`, and MySQL only those marked `!80000`.
+ */
 export const MYSQL: Dialect = {
   syntax: "mysql",
   batchesStatements: false,
@@ -24,8 +30,8 @@ export const MYSQL: Dialect = {
   beginCommits: true,
   setsNextTransaction: true,
 
-  // Every query overrides the session's sql_select_limit.
-  // In MySQL, SHOW VARIABLES may fill a temporary table, which would change the write counters.
+  // Every query sets its own row limit, which overrides the session's sql_select_limit. SHOW VARIABLES is avoided in
+  // MySQL, where it may fill a temporary table and so change the write counters.
   selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1",
   selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1",
   selectSnapshotIsolation:
@@ -42,11 +48,11 @@ export const MYSQL: Dialect = {
   protocol: (branch) => new MysqlProtocol(branch),
 };
 
-/** A branch as an XA transaction of MariaDB or MySQL. */
+/** Runs a branch as an XA transaction in MariaDB or MySQL. */
 class MysqlProtocol implements Protocol {
-  /** The write counters before the first statement. A SELECT can write through a stored function. */
+  /** The write counters before the branch's first statement. They reveal a SELECT that writes through a function. */
   #counters?: string;
-  /** The same for each call of a held branch. */
+  /** The write counters before the first statement of each call on a held branch. */
   readonly #callCounters = new WeakMap<BranchScope, string>();
 
   constructor(private readonly branch: BranchState) {}
@@ -55,7 +61,7 @@ class MysqlProtocol implements Protocol {
     return `'${this.branch.scope.run}','${this.branch.qualifier}'`;
   }
 
-  /** The procedures of the database bank are in concordat_bank. */
+  /** Returns a CALL statement. The procedures for a database such as `bank` live in `concordat_bank`. */
   #call(procedure: string): string {
     const database = databases.get(this.branch.pool) ?? "";
     return `CALL \`concordat_${database.replaceAll("`", "``")}\`.concordat_${procedure}`;
@@ -81,7 +87,7 @@ class MysqlProtocol implements Protocol {
     if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
     await branch.step(`XA START ${this.#xid}`);
 
-    // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+    // Without this call, rolling back the first local transaction would release the read locks and the snapshot.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
   }
@@ -139,7 +145,7 @@ class MysqlProtocol implements Protocol {
     await this.#end();
   }
 
-  /** Runs the statements and then restores the session, stopping at the first error. MariaDB needs one round trip. */
+  /** Runs the statements and resets the session, stopping at the first error. On MariaDB this is one round trip. */
   async #end(...first: string[]): Promise<void> {
     const { branch } = this;
     const statements = [...first, this.#call("end_branch(false)")];

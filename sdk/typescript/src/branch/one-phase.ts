@@ -1,5 +1,5 @@
-// The commit of a run's only branch, without a prepare. No marker tells afterwards what has happened, so this file judges
-// the database's answer. It follows the table "One-phase commit" of docs/design/libraries/branch.md.
+// Commits a run's only branch directly, without a prepare. Such a branch writes no marker row, so the outcome must be
+// inferred from the database's response. The rules are under "One-phase commit" in docs/design/libraries/branch.md.
 
 import { messageOf } from "../wire/errors.js";
 import type { Branch } from "./branch.js";
@@ -8,13 +8,13 @@ import { close } from "./settle.js";
 import { canFollowCommit, reportsRollback } from "./sql-error.js";
 
 /**
- * Takes the place of `prepare`. It throws only if the branch has not committed. Otherwise `branch.onePhase` has the
- * outcome, unless the branch only read.
+ * Commits the branch instead of preparing it. Throws only if the branch definitely did not commit. Otherwise the
+ * outcome is in `branch.onePhase`, which stays unset if the branch only read.
  */
 export async function commitOnePhase(branch: Branch, hasChangedState: boolean): Promise<void> {
   if (await endIfOnlyRead(branch, false, hasChangedState)) return;
 
-  // That may have taken a round trip. This is the last moment at which the run can fail or be cancelled.
+  // The check above may have taken a round trip. This is the last chance to notice a failure or a cancellation.
   const { failures, signal } = branch.scope;
   if (failures.failure) throw failures.failure;
   signal.throwIfAborted();
@@ -31,13 +31,13 @@ export async function commitOnePhase(branch: Branch, hasChangedState: boolean): 
   await releaseCommitted(branch);
 }
 
-/** Throws if the database has rolled the branch back. Otherwise the outcome is unknown. */
+/** Handles a failed commit. Throws if the rollback is certain, and otherwise records an unknown outcome. */
 async function endFailedCommit(branch: Branch, cause: unknown): Promise<void> {
   const error = branch.explain(cause, "commit");
   branch.onePhase = { outcome: "unknown", cause };
   await close(branch);
 
-  // An error alone proves no rollback: a server that is crashing can send any.
+  // The error alone does not prove a rollback, because a crashing server can send any error code.
   const isConfirmed = branch.rolledBack && !canFollowCommit(cause);
   if (!isConfirmed && !reportsRollback(cause)) return;
 

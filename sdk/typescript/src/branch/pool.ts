@@ -1,14 +1,14 @@
 import type { EventEmitter } from "node:events";
 import type { Dialect } from "./dialect.js";
 
-/** A wrapped pool, as a branch needs it. */
+/** The operations that a branch needs from a wrapped connection pool. */
 export interface Pool<Connection extends EventEmitter = EventEmitter> {
   dialect: Dialect;
   participant?: string;
   acquire(): Promise<Connection>;
   release(connection: Connection, discard: boolean): void;
-  /** Reports whether a request waits because all connections are in use. */
+  /** Reports whether all connections are in use, so that a checkout has to wait. */
   exhausted(): boolean;
-  /** Returns the last column of each row. NULL is "". */
+  /** Runs a query, and returns the last column of each row. NULL is returned as "". */
   query(connection: Connection, sql: string): Promise<string[]>;
 }

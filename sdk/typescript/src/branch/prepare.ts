@@ -3,10 +3,11 @@ import { noteProtectedReads } from "./reads.js";
 import { cleanUp, close, watchLeft } from "./settle.js";
 
 /**
- * Prepares the branch, or ends it if it only read. A serializable run prepares that too, to protect its reads until the decision.
+ * Prepares the branch, or simply ends it if it only read. In a serializable run, even a read-only branch is prepared,
+ * so that its reads stay protected until the decision.
  *
- * @param watched prepare it in any case, because a service will ask for its outcome
- * @param hasChangedState whether a connection that the application still has may have changed the session
+ * @param watched whether the service will poll for the outcome, in which case the branch is always prepared
+ * @param hasChangedState whether a connection that the application still holds may have changed the session
  */
 export async function prepare(branch: Branch, watched: boolean, hasChangedState: boolean): Promise<void> {
   const { serializable } = branch.scope;
@@ -19,17 +20,20 @@ export async function prepare(branch: Branch, watched: boolean, hasChangedState:
   } catch (cause) {
     const error = branch.explain(cause, "prepare");
 
-    // At once, because the validation of the request's other branches may be waiting for a run that waits for this one.
+    // Roll back right away. Another branch's validation may be waiting for a run that this branch blocks.
     if (serializable) await close(branch);
     throw error;
   }
 
-  // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
+  // Keep the connection for the caller's commit. Every other pooled connection might be waiting for our locks.
   branch.state = "prepared";
   branch.noteEndOfWork(hasChangedState);
 }
 
-/** Ends a branch that has nothing to commit, and returns true. With mustPrepare, it ends only one that has not begun. */
+/**
+ * Ends the branch if it has nothing to commit, and returns whether it did. With `mustPrepare`, the branch is ended only
+ * if it is not running.
+ */
 export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasChangedState: boolean): Promise<boolean> {
   if (branch.state !== "running") {
     await close(branch);
@@ -46,7 +50,7 @@ export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasCha
   branch.noteEndOfWork(hasChangedState);
   await cleanUp(branch);
 
-  // No call follows the prepare of a hold.
+  // A hold's reads need not be reported, because the run makes no more calls after preparing its holds.
   if (!branch.held) await noteProtectedReads(branch);
   branch.release();
   return true;

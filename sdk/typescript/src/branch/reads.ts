@@ -2,7 +2,10 @@ import { isParticipant } from "../wire/names.js";
 import type { Branch } from "./branch.js";
 import { isStricter } from "./isolation.js";
 
-/** Tells the run that reads have ended whose isolation level promises no lost updates, so that it refuses a write. */
+/**
+ * Records whether the branch that just ended read at an isolation level that prevents lost updates. That protection
+ * ends with the branch, so a write to the same database elsewhere in the run must fail (L3).
+ */
 export async function noteProtectedReads(branch: Branch): Promise<void> {
   const { failures, protectedReads } = branch.scope;
   const level = branch.knownIsolation;
@@ -11,7 +14,8 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
   if (!mayBeProtected || !writeMayFollow || branch.independent) return;
 
   try {
-    // The reads of a lost connection count too. The step's own time limit may be what has closed it.
+    // The reads matter even if the connection was lost, so ask on a new one. The query gets its own time limit, because
+    // an expired limit may be what closed the first connection.
     if (!branch.connection) await branch.acquire(1000);
     const list =
       (await branch.limit(0, async () => branch.protocol.protectedReads?.(level ? `'${level}'` : "NULL"))) ?? "";

@@ -1,29 +1,29 @@
 import type { Failures } from "../wire/failures.js";
 import type { IsolationLevel } from "./isolation.js";
 
-/** All that a branch knows of the request that uses it. A held branch gets another one with each call. */
+/** What a branch knows about the request that is using it. A held branch gets a new scope for each call. */
 export interface BranchScope {
-  /** ID:RUN */
+  /** The run's full name, in the form ID:RUN. */
   readonly run: string;
-  /** The end of the request, by `performance.now()`. */
+  /** When the request times out, as a `performance.now()` value. */
   readonly deadline: number;
   /** How long a statement may wait for a lock, in ms. */
   readonly lockTimeout: number;
-  /** How long the request may wait for a connection that others use, in ms. */
+  /** How long to wait for a pooled connection, or for a branch's connection to become free, in ms. */
   readonly poolTimeout: number;
-  /** The level that the route or the transaction function has declared. */
+  /** The isolation level declared by the route or the transaction function. */
   readonly isolation?: IsolationLevel;
-  /** Every branch is prepared and validated, even if it only read (L17). */
+  /** Whether the run is serializable, so that even read-only branches are prepared and validated (L17). */
   readonly serializable: boolean;
   readonly independent: boolean;
-  /** No hold can join its branches with those of a service. */
+  /** Whether this is the caller, which cannot share a branch with a service, even in a hold. */
   readonly inCaller: boolean;
   /** Aborts at the deadline, and when the request is cancelled. */
   readonly signal: AbortSignal;
   readonly failures: Failures;
-  /** Gets the participants whose protected reads have ended. It is absent if no write can follow the request. */
+  /** Collects the participants whose protected reads have ended. Absent if the run cannot write after this request. */
   readonly protectedReads?: Set<string>;
 }
 
-/** Returns the ms until the deadline. */
+/** Returns the time until the deadline, in milliseconds. */
 export const timeLeft = (scope: BranchScope) => scope.deadline - performance.now();

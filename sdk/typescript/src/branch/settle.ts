@@ -1,4 +1,4 @@
-// The ends of a branch: the rollback of a running one, and the commit or rollback of a prepared one.
+// Ends a branch: rolls back a running branch, or commits or rolls back a prepared one.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { isParticipant } from "../wire/names.js";
@@ -7,7 +7,7 @@ import { noteProtectedReads } from "./reads.js";
 import { timeLeft } from "./scope.js";
 import { isRefusedLock, isSettledByAgent } from "./sql-error.js";
 
-/** Rolls back unless the branch is prepared, and returns the connection. */
+/** Rolls the branch back unless it is prepared, and releases its connection. */
 export async function close(branch: Branch): Promise<void> {
   if (branch.state === "running") {
     branch.state = "ended";
@@ -20,14 +20,14 @@ export async function close(branch: Branch): Promise<void> {
       branch.sever(cause);
     }
 
-    // A 404 is the result of a read too. But a failed write without a query may be repeated.
+    // The caller may act on a failed request's reads, such as a 404. A request that only wrote is safe to repeat.
     if (branch.mayHaveRead) await noteProtectedReads(branch);
     if (branch.causedFailure) await noteFailedParticipant(branch);
   }
   branch.release();
 }
 
-/** Makes the session fit for the pool's next user, or closes it. */
+/** Resets the session for the pool's next user. If that fails, closes the connection. */
 export async function cleanUp(branch: Branch): Promise<void> {
   try {
     await branch.protocol.cleanUp?.();
@@ -42,7 +42,7 @@ async function noteFailedParticipant(branch: Branch): Promise<void> {
   if (name && isParticipant(name)) branch.scope.failures.participant ??= name;
 }
 
-/** Commits or rolls back a prepared branch. After an error, the agent does it. */
+/** Commits or rolls back a prepared branch. If this fails, the database's agent settles the branch instead. */
 export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promise<void> {
   if (branch.state !== "prepared") return;
   if (!branch.connection) await branch.acquire(1000);
@@ -56,10 +56,13 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
   }
 }
 
-/** Returns the ms for which the database keeps the outcome of a watched branch: until a minute after the run's timeout. */
+/** Returns how many more milliseconds the database remembers the outcome: until a minute after the run's timeout. */
 export const watchLeft = (branch: Branch) => timeLeft(branch.scope) + 60_000;
 
-/** Waits until the prepared branch of a service is settled, and returns how, if that is certain. It needs no turn. */
+/**
+ * Polls until a service's prepared branch is settled. Returns the outcome, or undefined if it cannot be determined.
+ * This need not run inside `Turns.inTurn`.
+ */
 export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback" | undefined> {
   const markerIsKept = () => watchLeft(branch) > 0;
 
@@ -72,9 +75,9 @@ export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback
     branch.release();
 
     if (outcome === "committed") return "commit";
-    // A late answer may also be about a commit whose marker is gone.
+    // "absent" proves a rollback only before the deadline. After it, a commit's marker may have been deleted.
     if (outcome === "absent" && markerIsKept()) return "rollback";
-    // The database's clock runs on while this machine is suspended.
+    // The database may see the deadline first, because its clock keeps running while this machine is suspended.
     if (outcome === "expired") break;
   }
   return undefined;

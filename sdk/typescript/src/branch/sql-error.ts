@@ -1,4 +1,4 @@
-// The error codes of the databases, as pg and mysql2 report them. No other file knows a code.
+// Classifies database errors as the pg and mysql2 drivers report them. All error codes belong in this file.
 
 import { messageOf } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
@@ -12,13 +12,13 @@ interface DriverError {
   errno?: number;
 }
 
-/** Returns the SQLSTATE of an error that a database has sent, and its number in MariaDB and MySQL. */
+/** Returns a server error's SQLSTATE and, for MariaDB and MySQL, its error number. */
 function codes(error: unknown): { state?: string; errno?: number } {
   const { sqlState, errno, severity, code } = (error ?? {}) as DriverError;
   return sqlState ? { state: sqlState, errno } : { state: severity && code };
 }
 
-/** By the number of MariaDB and MySQL, or else by PostgreSQL's SQLSTATE. */
+/** Conflicts, keyed by PostgreSQL SQLSTATE or by MariaDB and MySQL error number. */
 const CONFLICTS: Record<string, ConflictKind> = {
   "55P03": "lock-timeout",
   "40P01": "deadlock",
@@ -42,25 +42,25 @@ function endsSession(error: unknown): boolean {
   return !state || /^(08|57P|25P03)/.test(state) || errno === 1927 || errno === 4031;
 }
 
-/** Like endsSession. But MariaDB and MySQL may also report a killed connection as an interrupted statement. */
+/** Like `endsSession`, but includes "query interrupted", which MariaDB and MySQL may report for a killed connection. */
 export function isDisconnection(error: unknown): boolean {
   return endsSession(error) || codes(error).errno === 1317;
 }
 
 /**
- * Reports whether a database may send this error although it has committed. PostgreSQL does that with a cancellation
- * that arrives during the commit, if it then logs the statement's duration.
+ * Reports whether this error can occur even though the transaction committed. For example, PostgreSQL reports a
+ * cancellation that arrives during the commit if it then logs the statement's duration.
  */
 export function canFollowCommit(error: unknown): boolean {
   return endsSession(error) || /^(53|57|58|XX)/.test(codes(error).state ?? "");
 }
 
-/** Reports whether MariaDB or MySQL says with this error that it has rolled the transaction back. */
+/** Reports whether this MariaDB or MySQL error means that the server rolled the transaction back. */
 export function reportsRollback(error: unknown): boolean {
   return [1213, 1290, 1402, 1613, 1614].includes(codes(error).errno ?? 0);
 }
 
-/** Reports whether a database has sent the error, and not the driver or the network. */
+/** Reports whether the error came from the database server, rather than from the driver or the network. */
 export function isFromDatabase(error: unknown): boolean {
   return Boolean(codes(error).state);
 }
@@ -74,7 +74,7 @@ export function isRefusedLock(error: unknown): boolean {
   return codes(error).state === "YC004";
 }
 
-/** Reports whether begin_branch has refused because the database lists settings, which a branch must remember first. */
+/** Reports whether begin_branch failed because the database lists settings to track, which must be saved first. */
 export function isListingSettings(error: unknown): boolean {
   return codes(error).state === "YC006";
 }
@@ -96,7 +96,7 @@ export function isSettledByAgent(error: unknown): boolean {
   return state === "42704" || errno === 1397;
 }
 
-/** Returns the error that the database would have sent, for a rule that the library enforces in its place. */
+/** Imitates a database error, for a rule that the library enforces on the database's behalf. */
 function databaseError(message: string, fields: DriverError): Error {
   return Object.assign(new Error(message), fields);
 }
@@ -112,7 +112,7 @@ export function unknownSavepointError(savepoint: string | undefined): Error {
   return databaseError(`savepoint "${savepoint}" does not exist`, { code: "3B001", severity: "ERROR" });
 }
 
-/** Returns the error of MariaDB and MySQL for a write in a read-only transaction. */
+/** Returns the MariaDB and MySQL error for a write in a read-only transaction. */
 export function readOnlyError(): Error {
   const fields = { code: "ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION", errno: 1792, sqlState: "25006" };
   return databaseError("Cannot execute statement in a READ ONLY transaction", fields);
@@ -120,13 +120,14 @@ export function readOnlyError(): Error {
 
 export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
 
-/** What the library was doing with a branch. */
+/** What the library was doing with a branch when an error occurred. */
 export type Step = "use" | "prepare" | "commit";
 
 /**
- * Turns the error of one of the library's own statements into one for the application, and records a failure.
+ * Translates an error from one of the library's own statements into an error for the application, and records a failure
+ * of the run where appropriate.
  *
- * @param hasEarlierCalls the branch has the work of earlier calls, which only a retry of the run can repeat
+ * @param hasEarlierCalls whether the branch contains work from earlier calls, which only a retry of the run can redo
  */
 export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarlierCalls: boolean): Error {
   const { failures, signal } = scope;
@@ -146,7 +147,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     return failures.fail("rollback-only", "a setting was changed in a way that no statement's text shows", { cause });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
-  // A standby refuses the begin, and a read-only session the prepare. PostgreSQL's own hint would name a weaker level.
+  // A standby rejects the begin, and a read-only session rejects the prepare. The database's error is omitted, because
+  // PostgreSQL's hint recommends a weaker isolation level.
   const isReadOnly = (step === "use" && state === "0A000") || (step === "prepare" && isRefusedWrite(cause));
   if (scope.serializable && isReadOnly) {
     return failures.fail(

@@ -1,7 +1,10 @@
 import type { BranchState, Dialect, Protocol, SavepointRoutines } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 
-/** Returns the dialect of test mode in a database. A branch may be in the test's own transaction, with any snapshot. */
+/**
+ * Adapts a dialect for test mode. The snapshot check is disabled, because the branch may be running inside the test's
+ * own transaction, whose snapshot is arbitrary.
+ */
 export function testDialect(real: Dialect): Dialect {
   return {
     ...real,
@@ -11,7 +14,7 @@ export function testDialect(real: Dialect): Dialect {
   };
 }
 
-/** A branch in test mode: an ordinary transaction, or a savepoint in the test's own. It needs none of the routines. */
+/** Runs a branch as an ordinary transaction, or as a savepoint in the test's transaction. Needs no stored routines. */
 class TestProtocol implements Protocol {
   readonly savepoints?: PlainSavepoints;
   #nested = false;
@@ -25,7 +28,7 @@ class TestProtocol implements Protocol {
 
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    // In every database, this fails outside a transaction.
+    // Detect a transaction opened by the test. In every database, these statements fail outside a transaction.
     this.#nested = await branch.sql("SAVEPOINT concordat_test", "ROLLBACK TO SAVEPOINT concordat_test").then(
       () => true,
       () => false,
@@ -41,7 +44,7 @@ class TestProtocol implements Protocol {
   }
 
   async prepare(): Promise<void> {
-    // A real prepare checks the deferred constraints, before any other database commits.
+    // Check deferred constraints now, as a real prepare would, before any other database commits.
     if (this.isPostgres && !this.#nested) await this.branch.sql("SET CONSTRAINTS ALL IMMEDIATE");
   }
 
@@ -59,9 +62,9 @@ class TestProtocol implements Protocol {
   }
 }
 
-/** Does with plain SQL what the routines do, except that it does not notice what stored functions change. */
+/** Emulates the stored routines in plain SQL. Unlike them, it cannot detect settings changed by stored functions. */
 class PlainSavepoints implements SavepointRoutines {
-  /** For each setting, the statement that restores its value from outside any local transaction. */
+  /** For each setting, a statement that restores the value that it has outside local transactions. */
   readonly #originals = new Map<string, string>();
 
   constructor(
@@ -69,7 +72,7 @@ class PlainSavepoints implements SavepointRoutines {
     private readonly isNested: () => boolean,
   ) {}
 
-  /** A transaction and each of its open savepoints lock a transaction id when they first write. */
+  /** Counts transaction id locks: the transaction and each open savepoint acquire one when they first write. */
   async hasWritten(): Promise<boolean> {
     const locks = await this.branch.step(
       `SELECT pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_locks
@@ -78,7 +81,7 @@ class PlainSavepoints implements SavepointRoutines {
     return Number(locks) > (this.isNested() ? 2 : 1);
   }
 
-  /** Returns a statement that gives a setting its present value. */
+  /** Returns a statement that restores a setting to its current value. */
   #snapshot(name: string): Promise<string> {
     return this.branch.step(
       `SELECT pg_catalog.format('SELECT pg_catalog.set_config(%L, %L, true);',

@@ -24,9 +24,9 @@ import type {
   Work,
 } from "./transaction.js";
 
-/** Without `nodes`, the CONCORDAT_* variables are the defaults for reaching the cluster. */
+/** If `nodes` is omitted, the connection options default to the CONCORDAT_* environment variables. */
 export interface ClientOptions extends Partial<ClusterOptions> {
-  /** The keys shared with services, each of at least 32 characters. The default is CONCORDAT_SIGNING_KEYS. */
+  /** The keys shared with services, each at least 32 characters long. Defaults to CONCORDAT_SIGNING_KEYS. */
   signingKeys?: readonly string[];
 }
 
@@ -35,7 +35,7 @@ function fromEnvironment({ env } = process): ClusterOptions {
   return { nodes, credentials: env.CONCORDAT_CREDENTIALS, token: env.CONCORDAT_TOKEN, ca: env.CONCORDAT_CA };
 }
 
-/** Begins and commits transactions. A process needs one. Its idle connections do not keep the process alive. */
+/** Runs transactions. One client is enough for a process, and its idle connections do not keep the process alive. */
 export class Client {
   readonly #options: ClusterOptions;
   readonly #signingKey?: string;
@@ -43,7 +43,7 @@ export class Client {
   readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
 
-  /** It checks the options and the credentials, but does not connect. In test mode it needs neither. */
+  /** Validates the options and credentials, without connecting. In test mode, neither is required. */
   constructor({ nodes, signingKeys, ...access }: ClientOptions = {}) {
     this.#options = { ...(nodes ? { nodes } : fromEnvironment()), ...access };
     this.#signingKey = loadSigningKeys(signingKeys)[0];
@@ -68,16 +68,19 @@ export class Client {
   }
 
   /**
-   * Calls work, and commits all that it has done or nothing: statements on wrapped pools, calls with this library's
-   * `fetch`, and the payloads of `addBranch`. It returns when every branch is committed, so the next read sees it, or
-   * after about 5 s with `pending`.
+   * Runs `work` in a transaction. Its statements on wrapped pools, its calls through this library's `fetch`, and its
+   * payloads from `addBranch` either all commit or all roll back.
    *
-   * If work throws, all is rolled back and the error is thrown again. After a lock conflict it rolls back and calls work
-   * again, until the deadline or `maxRetries`. So work must have no other effects; see `afterCommit`.
+   * The promise resolves once every branch has committed, so that the next read sees the writes. If that takes more
+   * than about 5 s, it resolves anyway, and lists the remaining participants in `pending`.
    *
-   * Inside a run, work joins that run, and its error makes the run fail with `rollback-only`.
+   * If `work` throws, the transaction is rolled back and the error is rethrown. After a conflict, `work` is retried
+   * until the deadline or `maxRetries` is reached. It must therefore have no other side effects; defer those with
+   * `afterCommit`.
    *
-   * @throws {ConcordatError} with the error of work as its cause, if there was one
+   * If a transaction is already active, `work` joins it, and an error makes that transaction `rollback-only`.
+   *
+   * @throws {ConcordatError} if the transaction fails. If `work` threw as well, its error is the `cause`.
    */
   async transaction<T>(work: Work<T>, options: TransactionOptions = {}): Promise<Result & { value: T }> {
     const { isolation } = options;
@@ -117,8 +120,8 @@ export class Client {
   }
 
   /**
-   * Commits the payloads of 1 to 64 participants, or none of them. A repeated call with the same id and payloads returns
-   * the first outcome. Inside a run it throws, because it would commit alone.
+   * Atomically commits payloads for 1 to 64 participants. Repeating the call with the same id and payloads reports the
+   * original outcome. Throws inside a transaction, because the payloads would commit separately.
    *
    * @throws {ConcordatError} `aborted` if a participant rejects its payload
    */
@@ -133,10 +136,11 @@ export class Client {
   }
 
   /**
-   * Returns what the cluster knows of a transaction. It logs no run that was rolled back before its commit, that only
-   * read, or that committed in one phase.
+   * Looks up a transaction's outcome. The cluster does not log runs that rolled back before requesting a commit, that
+   * only read, or that committed in one phase.
    *
-   * @throws {ConcordatError} `cluster` with the reason NOT_FOUND if it does not know the id; a delayed commit may still come
+   * @throws {ConcordatError} `cluster` with the reason NOT_FOUND if the id is unknown. This does not prove a rollback,
+   * because a delayed commit request may still arrive.
    */
   async get(id: string, { deadline = DEFAULT_DEADLINE, signal }: CallOptions = {}): Promise<Outcome> {
     checkId(id);

@@ -1,4 +1,5 @@
-// Ending a run with the cluster. This follows the table "Ending a run" of docs/design/libraries/caller.md.
+// Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release). The rules
+// are under "Ending a run" in docs/design/libraries/caller.md.
 
 import type { OnePhase } from "../branch/branch.js";
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
@@ -46,7 +47,7 @@ class ClusterDecision implements Decision {
     this.id = plan.id ?? (status.id_prefix ?? "") + randomName(20);
   }
 
-  /** Throws unless a chosen id is free. `submit` needs no check: the cluster recognizes its repeated payloads. */
+  /** Throws if an application-chosen id is in use. `submit` skips this: the cluster recognizes repeated payloads. */
   async checkChosenId(): Promise<void> {
     const { id, plan, signal } = this;
     if (plan.id === undefined || plan.onlyPayloads) return;
@@ -78,11 +79,12 @@ class ClusterDecision implements Decision {
   async rollBack(request: Request): Promise<void> {
     await request.rollBack();
 
-    // A failed one-phase commit leaves no branch. But its Release tells the leader that a database may refuse them (F3).
+    // A failed one-phase commit leaves no branch, but its Release warns the leader that the database may be refusing
+    // branches (F3).
     if (request.exposed || request.onePhase) await this.#release(request);
   }
 
-  /** Gives up the run, and returns its outcome if that is certain. */
+  /** Asks the cluster to roll back the run. Returns the actual outcome, if it is certain. */
   #release(request: Request): Promise<string | undefined> {
     const receipts = [...request.sender.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
     const participant = request.failure?.participant ?? request.failures.participant;
@@ -109,7 +111,7 @@ class ClusterDecision implements Decision {
       receipts: [...request.sender.receipts],
       own_receipts: request.ownReceipts,
       branches: request.effects.payloads,
-      held: plan.hold || undefined, // the agents then end the holds whose response was lost
+      held: plan.hold || undefined, // tells the agents to terminate any hold whose response was lost
       report: plan.onlyPayloads ? undefined : report,
     };
 
@@ -126,7 +128,7 @@ class ClusterDecision implements Decision {
 
   async #submit(request: Request, body: Submission): Promise<Answer> {
     const { cluster, id } = this;
-    // The rest of the application needs the request's connections.
+    // If the Submit has to be resent, release the connections, which the rest of the application may need.
     const tries: Tries = { onRepeat: () => void request.close() };
 
     const answer = await submit(cluster, this.status, this.signal, body, tries);
@@ -144,28 +146,28 @@ class ClusterDecision implements Decision {
     await request.rollBack();
     checkHeuristic(id, answer);
 
-    // An abort uses up its id, so only a generated one allows a retry.
+    // An aborted id cannot be reused, so a retry is possible only if the library generates the ids.
     const mayRetry = answer.reason?.code === "CONFLICT" && this.plan.id === undefined;
     throw mayRetry ? new Retry(aborted(id, answer)) : aborted(id, answer);
   }
 
-  /** Ends a run whose Submit has failed. It returns only if the run has committed nevertheless. */
+  /** Handles a failed Submit. Returns if the run committed anyway, and throws otherwise. */
   async #recover(request: Request, body: Submission, failure: TryError, tries: Tries): Promise<Answer> {
     const error = failure.as("cluster", this.id);
 
-    // The cluster has never heard of the run, so it cannot commit it.
+    // The Submit never reached the cluster, so the run cannot commit.
     if (!tries.sent) {
       await this.rollBack(request);
       this.plan.signal?.throwIfAborted();
       throw error;
     }
 
-    // A proxy may have repeated the Submit, so only the Release can allow a rollback.
+    // A proxy may have duplicated the Submit, so roll back only if the Release confirms the abort.
     const outcome = body.run ? await this.#release(request) : undefined;
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);
-    else request.effects.callbacks = []; // none may run while a copy of the Submit could commit
+    else request.effects.callbacks = []; // discard them, because a duplicate of the Submit could still commit
 
     if (failure.action !== "RETRY") throw error;
 
@@ -176,7 +178,9 @@ class ClusterDecision implements Decision {
     throw new Retry(failure.as("conflict", this.id));
   }
 
-  /** Commits the caller's branches of a committed run. There is no answer if only a Release has told the outcome. */
+  /**
+   * Commits the caller's own branches after a COMMIT decision. `answer` is absent if a Release revealed the decision.
+   */
   async #complete(request: Request, body: Submission, answer?: Answer): Promise<Answer> {
     const unsettled = await request.commit().then(
       () => [],
@@ -207,7 +211,7 @@ function resultOf(id: string, { pending, branches }: Answer): Result {
   };
 }
 
-/** Returns the result of a run that has ended without the cluster, or throws if its outcome is unknown. */
+/** Returns the result of a one-phase commit, or throws if its outcome is unknown. */
 function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
   if (outcome === "committed") return { ...resultOf(id, {}), onePhase: true };
 
@@ -222,7 +226,7 @@ function aborted(id: string, { reason }: Answer): ConcordatError {
   return new ConcordatError("aborted", message, { id, reason: reason?.code, participant: reason?.participant });
 }
 
-/** Throws if a branch has not followed the decision. */
+/** Throws if the outcome is heuristic, which means that a branch was lost or settled by hand. */
 function checkHeuristic(id: string, { heuristic, outcome }: Answer): void {
   if (!heuristic || heuristic === "HEURISTIC_NONE") return;
   const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id}'`;

@@ -1,25 +1,26 @@
-/** For how long a lock timeout shortens the waits of transactions with the same name, in ms. */
+/** How long transactions with the same name use short lock timeouts after a suspected deadlock, in milliseconds. */
 const MEMORY = 10_000;
 
 const between = (least: number, most: number) => least + Math.random() * (most - least);
 
 export interface LockTimeout {
   ms: number;
-  /** Reports that the run has ended because this time was exceeded. */
+  /** Call this if the run failed because it reached this lock timeout. */
   exceeded?(): void;
 }
 
 /**
- * Chooses how long the runs of a client wait for a lock.
+ * Chooses how long a client's runs wait for locks (L5).
  *
- * A run must wait in the database's queue, or it never gets a popular row. But no database sees a deadlock across two
- * databases, and only a timeout ends one. All timeouts have jitter, so that one side of a deadlock survives.
+ * The timeout must be long enough to get through the lock queue of a contended row. But it is also the only way to
+ * break a deadlock across databases, which no single database can detect. Every timeout has jitter, so that one side of
+ * a deadlock times out first and the other survives.
  */
 export class LockTimeouts {
-  /** The names of the transactions that probably deadlock, each with the timer that forgets it. */
+  /** The names of transactions suspected of deadlocking, with the timers that expire those entries. */
   readonly #deadlocking = new Map<string, NodeJS.Timeout>();
 
-  /** timeout is that of the run, and age the time since the transaction's first run, both in ms. */
+  /** `timeout` is the run's timeout, and `age` is the time since the first run started. Both are in milliseconds. */
   choose(run: { name: string; timeout: number; age: number; mayRetry: boolean }): LockTimeout {
     const { name, timeout, age, mayRetry } = run;
     if (!mayRetry) return { ms: between(0.25, 0.5) * timeout };
@@ -27,7 +28,7 @@ export class LockTimeouts {
     // An older transaction waits longer, and so wins in the end.
     if (this.#deadlocking.has(name)) return { ms: (10 + 0.003 * age) * between(0.5, 1.5) };
 
-    // Only a long wait is evidence of a deadlock. Short ones also fail in an ordinary queue.
+    // Only a long timeout is evidence of a deadlock. Short timeouts also expire under ordinary contention.
     return { ms: Math.min(between(1000, 1500), timeout / 2), exceeded: () => this.#remember(name) };
   }
 

@@ -1,4 +1,5 @@
-// What `concordat tx list` and the console show of a transaction. It never has SQL values or the application's messages.
+// The diagnostics that `concordat tx list` and the console show for a transaction (L14). A report never contains SQL
+// values or the application's error messages.
 
 import type { Request } from "../request/request.js";
 import type { LoggedCall } from "../wire/call-log.js";
@@ -7,13 +8,13 @@ import type { ConflictKind } from "../wire/failures.js";
 
 export interface Report {
   name: string;
-  /** Such as "1.250s". */
+  /** The total duration, such as "1.250s". */
   duration: string;
   retries: number;
-  /** Why the latest failed run failed. */
+  /** The cause of the most recent failed run. */
   failure?: string;
   participant?: string;
-  /** The last calls of the last run, and the number of those before. A Submit has neither. */
+  /** The final run's most recent calls; `omitted_calls` counts the earlier ones. Neither is sent with a Submit. */
   calls?: { service: string; status: number; duration: string }[];
   omitted_calls?: number;
 }

@@ -1,4 +1,4 @@
-// Runs the caller's function again after a conflict, until a run has an outcome or no retry is left.
+// Retries the caller's transaction function after a conflict, until there is a final outcome or no retries are left.
 
 import { duration, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -10,11 +10,11 @@ import { type Decision, type Result, Retry, type RunPlan, type Work } from "./tr
 
 export const DEFAULT_DEADLINE = 30_000;
 export const MAX_DEADLINE = 2 ** 31 - 1;
-/** The time that the default deadline leaves for the commit of a run that has used its whole timeout, in ms. */
+/** The milliseconds that the default deadline reserves for the commit, after a run that used its whole timeout. */
 const COMMIT_ALLOWANCE = 5000;
 const MAX_NAME = 100;
 
-/** One call of `transaction` or `submit`. */
+/** One invocation of `Client.transaction` or `Client.submit`, including all its retries. */
 export class Transaction<T> {
   readonly #begun = performance.now();
   readonly #timeout: number;
@@ -89,7 +89,7 @@ export class Transaction<T> {
     if (!this.options.signal?.aborted) await sent;
   }
 
-  /** Runs the function until a run has an outcome that another run would not change. */
+  /** Runs the function until it commits, or fails in a way that cannot be retried. */
   async #runUntilDecided(signal: AbortSignal): Promise<Result & { value: T }> {
     let previous: { error: ConcordatError; failure: Failure } | undefined;
 
@@ -103,7 +103,7 @@ export class Transaction<T> {
           continue;
         }
 
-        // If the deadline has cut this run short, the one before tells why the time ran out.
+        // If the deadline cut this run short, the previous run's error better explains why the time ran out.
         const atDeadline = signal.aborted || this.#remaining < 10; // timers may fire early
         const cutShort = atDeadline && error instanceof ConcordatError && ["timeout", "cluster"].includes(error.kind);
         if (!previous || !cutShort) throw error;
@@ -117,7 +117,7 @@ export class Transaction<T> {
   /** Waits before a retry, or throws if none is left. */
   async #backOff(cause: ConcordatError, signal: AbortSignal): Promise<void> {
     if (!this.#mayRetry) {
-      if (cause.kind === "second-call") throw cause; // it usually happens in every run, and has advice of its own
+      if (cause.kind === "second-call") throw cause; // more retries rarely help, and the error has its own advice
 
       const advice = `no retry is left; if the function can safely run again, raise the option maxRetries (${this.#maxRetries})`;
       throw new ConcordatError(cause.kind, `${cause.message}; ${advice}`, cause);

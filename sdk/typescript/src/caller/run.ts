@@ -1,4 +1,4 @@
-// One run of the caller's function: it does the work, prepares it, and has it committed or rolls it back.
+// One run of the caller's function: calls the function, prepares its work, and then commits or rolls back.
 
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { Request } from "../request/request.js";
@@ -11,31 +11,31 @@ import type { LockTimeouts } from "./lock-timeout.js";
 import { type Failure, failureOf, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
-/** How many runs are retried because a proxy may have repeated a call. */
+/** The maximum number of retries after second-call errors that a proxy's own retry may have caused. */
 const MAX_REPEATED_CALLS = 3;
-/** The timeout of a run in test mode, which may be paused in a debugger, in ms. */
+/** The run timeout in test mode, in milliseconds. It is long because a test may be paused in a debugger. */
 const TEST_TIMEOUT = 3_600_000;
 
-/** What the transactions of one client share. */
+/** The state shared by all of a client's transactions. */
 export interface Shared {
   coordinator: Coordinator;
   lockTimeouts: LockTimeouts;
-  /** The names of the transactions whose subtransactions were warned of. */
+  /** The names of the transactions for which the subtransaction warning has been logged. */
   warned: Set<string>;
   signingKey?: string;
 }
 
-/** What the runs of one transaction have recorded so far. */
+/** The state that accumulates across the runs of one transaction. */
 export interface History {
-  /** That of the latest run that has failed. */
+  /** The cause of the most recent failed run. */
   failure: Failure;
   /** How many runs have failed because a proxy may have repeated a call. */
   repeatedCalls: number;
-  /** Those of the latest run. */
+  /** The calls made by the latest run. */
   calls: readonly LoggedCall[];
 }
 
-/** Where a run stands in its transaction. Times are in ms. */
+/** A run's position in the sequence of retries. Times are in milliseconds. */
 interface Attempt {
   timeout: number;
   /** The time since the transaction began. */
@@ -53,7 +53,7 @@ export class Run<T> {
     private readonly history: History,
   ) {}
 
-  /** Throws a {@link Retry} if the run is rolled back, and another one may succeed. */
+  /** Executes the run. Throws a {@link Retry} if it was rolled back and a new run may succeed. */
   async execute(decision: Decision, report: () => Report): Promise<Result & { value: T }> {
     const { options, work } = this;
     const { coordinator, lockTimeouts, signingKey } = this.client;
@@ -104,7 +104,7 @@ export class Run<T> {
     return { ...result, value };
   }
 
-  /** Reports whether an error of phase two proves that the run cannot commit. In test mode, a part may have. */
+  /** Reports whether an error in phase two proves a rollback. In test mode it never does, as commits are not atomic. */
   #meansRollback(error: unknown): boolean {
     if (this.client.coordinator.role === "test") return false;
     if (error instanceof ConcordatError) return error.kind !== "unknown-outcome";
@@ -128,7 +128,9 @@ export class Run<T> {
     }
   }
 
-  /** Calls the function and prepares. After a timeout or a cancellation it does not wait for the function. */
+  /**
+   * Calls the function and prepares its work. On a timeout or cancellation, rejects without waiting for the function.
+   */
   async #prepare(request: Request): Promise<T> {
     const { options, work } = this;
     const { id, signal } = request;
@@ -161,7 +163,7 @@ export class Run<T> {
     process.emitWarning(`${warning}. This is logged once for each name`, "ConcordatWarning");
   }
 
-  /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */
+  /** Returns the error to throw for a failed run. A recorded failure wins, since the function may have swallowed it. */
   #explain({ failures, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
     const failure = failures.overriding(error);
     if (!failure) return error;
@@ -170,7 +172,7 @@ export class Run<T> {
     const reported = error === failure ? failure : new ConcordatError(kind, message, { id, participant, cause: error });
     if (kind === "conflict") return new Retry(reported);
 
-    // If the run knows of no first call to that participant, it was probably a proxy's copy of the second.
+    // If the run knows of no earlier call to that participant, a proxy probably sent the same call twice.
     const known = [...[...receipts].map(participantOf), ...protectedReads];
     const repeatedByProxy = kind === "second-call" && !known.includes(participant ?? "");
     return repeatedByProxy && this.history.repeatedCalls++ < MAX_REPEATED_CALLS ? new Retry(reported) : reported;

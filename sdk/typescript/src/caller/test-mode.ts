@@ -5,7 +5,7 @@ import { ConcordatError } from "../wire/errors.js";
 import { randomName } from "../wire/names.js";
 import type { Coordinator, Decision, Outcome, RunPlan } from "./transaction.js";
 
-/** Takes the place of the cluster in test mode. */
+/** Simulates the cluster in memory, for test mode. */
 export class TestCluster implements Coordinator {
   readonly role = "test";
   readonly payloads: Payload[] = [];
@@ -37,7 +37,7 @@ export class TestCluster implements Coordinator {
   }
 }
 
-/** The cluster is set in test mode. */
+/** `cluster` is set while test mode is enabled. */
 export const testMode = processWide<{ cluster?: TestCluster }>("testMode", {});
 
 function setTestCluster(cluster: TestCluster | undefined): void {
@@ -47,8 +47,8 @@ function setTestCluster(cluster: TestCluster | undefined): void {
 
 export interface TestModeOptions {
   /**
-   * Rolls back the first run of every transaction that may retry, after its function has returned, and runs it again.
-   * That exposes side effects which belong in `afterCommit`.
+   * Rolls back the first run of every retryable transaction after its function returns, and then retries it. This
+   * exposes side effects that belong in `afterCommit`.
    */
   forceRetry?: boolean;
 }
@@ -60,13 +60,15 @@ export interface TestMode {
 }
 
 /**
- * Lets all clients and services of this process work without a cluster, an agent or a key. Call it before you create
- * them: in a setup file, or in a module that you import before your application.
+ * Enables test mode, in which all clients and services in this process work without a cluster, an agent or a signing
+ * key. Call it before creating them, in a setup file or in a module that you import before your application.
  *
- * A run is then an ordinary transaction in each database, or a savepoint if the pool's connection is in the test's own
- * transaction. Calls carry no header and need no receipts, so what a service does is not rolled back. A request of
- * the framework's test client joins the run in which it is made. The pools must be real ones, of PostgreSQL, MariaDB or
- * MySQL. docs/guides/testing.md says how the mode differs from production.
+ * In test mode, a run uses an ordinary transaction in each database, or a savepoint if the test has already opened a
+ * transaction on the pool's connection. The pools must connect to real PostgreSQL, MariaDB or MySQL databases.
+ *
+ * Outgoing calls carry no transaction header and need no receipts, so work done by other services is not rolled back. A
+ * request made with the framework's test client joins the current run. See docs/guides/testing.md for the differences
+ * from production.
  */
 export function enableTestMode({ forceRetry = false }: TestModeOptions = {}): TestMode {
   const previous = testMode.cluster;

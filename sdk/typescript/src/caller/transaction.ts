@@ -1,4 +1,4 @@
-// The options and results of a transaction, and what decides it.
+// The option and result types of a transaction, and the interface to the coordinator that decides its outcome.
 
 import type { IsolationLevel } from "../branch/isolation.js";
 import type { Request } from "../request/request.js";
@@ -6,69 +6,76 @@ import type { ConcordatError } from "../wire/errors.js";
 import type { Report } from "./report.js";
 
 export interface CallOptions {
-  /** The time for all runs and tries, in ms. The default is 30000, or 5000 more than the timeout. */
+  /**
+   * The total time limit, including all retries, in ms. Defaults to 30000 or `timeout` + 5000, whichever is greater.
+   */
   deadline?: number;
-  /** Cancels the transaction. Once its commit is sent, it only ends the waiting, and the outcome may be unknown. */
+  /**
+   * Cancels the transaction. Once the commit has been requested, aborting only stops the wait, and the outcome may be
+   * unknown.
+   */
   signal?: AbortSignal;
 }
 
 export interface SubmitOptions extends CallOptions {
   /**
-   * An idempotency key: the transaction commits at most once, for as long as the cluster remembers the id
-   * (an hour by default). 1 to 48 of `[A-Za-z0-9._-]`, starting with the prefix of the client's grant. An abort that
-   * the cluster has logged uses up the id; an error of the function does not.
+   * An idempotency key: at most one transaction with this id commits, for as long as the cluster remembers the id (one
+   * hour by default). Use 1 to 48 characters from `[A-Za-z0-9._-]`, starting with the prefix in the client's grant. The
+   * id can be reused if the function throws, but not once the cluster has logged an abort for it.
    */
   id?: string;
   /**
-   * Limits each run, and with it how long a caller that dies can keep locks: 1 to 60000 ms, 10000 by default.
-   * For `submit` it limits the time for voting: 50 to 60000 ms, 5000 by default.
+   * The time limit for each run, which also bounds how long a crashed caller can hold locks: 1 to 60000 ms, 10000 by
+   * default. For `submit`, this is the time limit for voting instead: 50 to 60000 ms, 5000 by default.
    */
   timeout?: number;
 }
 
 export interface TransactionOptions extends SubmitOptions {
-  /** How often the function may run again, for any reason; 0 means one run. By default only the deadline limits it. */
+  /** The maximum number of retries, for any reason. 0 disables retries. By default, only the deadline limits them. */
   maxRetries?: number;
   /**
-   * Names the transaction in the console and in traces. The default is the name of the function, or else the file and
-   * line of this call. After a lock timeout, transactions with the same name or function wait only briefly for locks
-   * for 10 s, because they probably deadlock.
+   * The transaction's name in the console and in traces. Defaults to the function's name, or else the file and line of
+   * the call. A lock timeout suggests a deadlock, so for the next 10 s, transactions with the same name or function
+   * wait only briefly for locks.
    */
   name?: string;
   /**
-   * Lets the function call a service several times, and read its writes. Each service then keeps one database
-   * transaction and its connection until the end, and needs a `serviceName`. Parallel calls run one after the other.
+   * Lets the function call a service several times and read its own writes. Each service then keeps its database
+   * transaction and connection open until the end, and must have a `serviceName`. Concurrent calls are sent one at a
+   * time.
    */
   hold?: boolean;
   /**
-   * The isolation level in the caller's own databases. By default, the first statement in each fixes it.
+   * The isolation level in the caller's own databases. By default, the first statement in each database determines it.
    *
-   * "serializable" makes the transaction serializable across all its databases, together with all others that ask for
-   * it. Every route that it calls must declare that level too.
-   * Such a transaction has more conflicts, which are retried, and what the function has read is
-   * valid only once the transaction has succeeded. To go on after a failed call, or to call one database twice, it needs
-   * `hold`. `addBranch`, independent work and read replicas fail with `rollback-only`, and so does a nested transaction
-   * that asks for this level in a weaker one. docs/guides/isolation.md says what holds.
+   * "serializable" makes the transaction serializable across all its databases, relative to other transactions at that
+   * level. Every route that it calls must declare that level too. Serializable transactions conflict and retry more
+   * often, and their reads can be trusted only after the commit. They need `hold` to continue after a failed call, or
+   * to call the same database twice.
+   *
+   * `addBranch`, independent work and read replicas fail with `rollback-only` at this level, as does requesting it
+   * inside a weaker transaction. See docs/guides/isolation.md for the exact guarantees.
    */
   isolation?: IsolationLevel;
   /**
-   * Lets a run that has used only one wrapped pool commit there directly, without a prepare and without the cluster. That
-   * is about twice as fast. It does not apply to a run that has started a call, has a payload, is serializable, or has
-   * the option `id`; those commit as always. `Result.onePhase` tells which way a run has committed.
+   * If the run used only one wrapped pool, commits there directly, without a prepare and without the cluster. This is
+   * about twice as fast. It does not apply if the run made a call, added a payload, is serializable or has an `id`.
+   * `Result.onePhase` reports whether it applied.
    *
-   * Such a run is a local transaction, and gives up what the cluster's record provides:
+   * The cluster keeps no record of a one-phase commit, which has these consequences:
    *
-   * - `Client.get`, the console and the list of lost commits omit it.
-   * - If the answer to its commit is lost, the error is `unknown-outcome` with the reason ONE_PHASE, and only the data tell
-   *   the outcome. No callback runs then.
-   * - A former primary that still runs accepts it.
+   * - The transaction is missing from `Client.get`, the console and the list of lost commits.
+   * - If the response to the commit is lost, the error is `unknown-outcome` with the reason ONE_PHASE. No callback
+   *   runs, and you must check the data to learn the outcome.
+   * - A former primary that is still running will accept the commit.
    *
-   * In a nested transaction and in test mode, the option has no effect.
+   * The option is ignored in nested transactions and in test mode.
    */
   onePhaseCommit?: boolean;
 }
 
-/** What the function of a transaction gets. The signal aborts at the timeout and when the transaction is cancelled. */
+/** The argument passed to a transaction function. `signal` aborts if the run times out or is cancelled. */
 export interface Run {
   id: string;
   signal: AbortSignal;
@@ -76,49 +83,49 @@ export interface Run {
 
 export interface Result {
   id: string;
-  /** The run has committed without the cluster: see the option `onePhaseCommit`. It is false for one that only read. */
+  /** Whether the run committed without the cluster; see the `onePhaseCommit` option. False if the run only read. */
   onePhase: boolean;
-  /** The participants that have not applied the commit yet, so that a read there may not see it. They will apply it. */
+  /** The participants that have not applied the commit yet. They will, but until then reads there may not see it. */
   pending: string[];
-  /** The result of each payload that returned one, by participant. One that is not JSON is a string in base64. */
+  /** The results returned for payloads, keyed by participant. Results that are not JSON are base64-encoded strings. */
   results: Record<string, unknown>;
 }
 
 export interface Outcome extends Result {
   outcome: "COMMIT" | "ABORT" | "UNDECIDED";
-  /** Why it was aborted. */
+  /** The reason for an abort. */
   reason?: { code?: string; participant?: string; message?: string };
 }
 
 export type Work<T> = (run: Run) => T | PromiseLike<T>;
 
 export interface RunPlan extends TransactionOptions {
-  /** The name in reports. Never the source text of a function, which may contain SQL values. */
+  /** The name used in reports. This is never the function's source text, which may contain SQL values. */
   label: string;
-  /** It comes from `submit`, which has no function of the application. */
+  /** True for `submit`, which runs no application function. */
   onlyPayloads: boolean;
 }
 
-/** What decides transactions: the cluster, or its stand-in in test mode. Signals abort at the deadline. */
+/** Decides transactions' outcomes: the real cluster, or a fake in test mode. The signals abort at the deadline. */
 export interface Coordinator {
   readonly role: "caller" | "test";
   readonly forceRetry?: boolean;
-  /** Waits until a run may start. It throws if the chosen id is used up. */
+  /** Waits until a run may start. Throws if the application's chosen id has already been used. */
   begin(plan: RunPlan, signal: AbortSignal): Promise<Decision>;
   get(id: string, signal: AbortSignal): Promise<Outcome>;
 }
 
-/** The two ways to end one run. */
+/** Commits or rolls back one run. */
 export interface Decision {
   readonly id: string;
-  /** Commits a prepared run, or reports its one-phase commit. It throws Retry if it has failed but another may succeed. */
+  /** Commits a prepared run, or returns the result of its one-phase commit. Throws Retry on a retryable failure. */
   commit(request: Request, report: Report): Promise<Result>;
   rollBack(request: Request): Promise<void>;
-  /** Tells the cluster of a rollback that it has not logged. It never rejects. */
+  /** Reports a rollback that the cluster has not logged. Never rejects. */
   report?(report: Report): Promise<void>;
 }
 
-/** The error of a run that is rolled back, and after which another run may succeed. */
+/** Thrown to tell the retry loop that the run was rolled back, and that a new run may succeed. */
 export class Retry {
   constructor(readonly error: ConcordatError) {}
 }

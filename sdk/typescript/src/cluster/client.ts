@@ -1,4 +1,5 @@
-// Finding a node, and repeating a call.
+// The client for the Concordat cluster. It finds a usable node, and resends each request until it gets a response. Each
+// transmission of a request is called a "try".
 
 import { race, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -18,19 +19,21 @@ export interface Answer {
   branches?: { participant: string; result?: unknown; result_base64?: string }[];
 }
 
-/** What became of the tries of a call. */
+/** Accumulates what is known about the failed tries of one request. */
 export interface Tries {
+  /** A failed try got as far as connecting to a node. */
   sent?: boolean;
+  /** A failed try may have taken effect. */
   unanswered?: boolean;
-  /** Is called after each failed try that will be repeated. */
+  /** Called after each failed try that will be resent. */
   onRepeat?(): void;
 }
 
-/** The pauses grow slowly, so that a caller does not sleep long past the end of an election. */
+/** Exponential backoff. It grows slowly, so that a caller does not sleep long past the end of a leader election. */
 export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 1.25 ** tries, 500), signal);
 
 export class Cluster {
-  /** The Submits that are unanswered and being repeated. */
+  /** The Submits that got no response and are being resent. No new run starts while there are any (L8). */
   readonly unanswered = new Set<Promise<unknown>>();
   #status?: Status;
   #search?: Promise<Status | TryError>;
@@ -41,7 +44,7 @@ export class Cluster {
     this.#detector = new FailureDetector(transport, (status) => this.forget(status, status.node));
   }
 
-  /** Returns a Status that names a leader. Concurrent callers share one round of asking. */
+  /** Returns the Status of a node that knows the leader. Concurrent callers share one search. */
   async #node(signal: AbortSignal, maxAge = Number.POSITIVE_INFINITY): Promise<Status | TryError> {
     if (this.#status && performance.now() - this.#status.at <= maxAge) return this.#status;
     this.#search ??= this.#ask().then((found) => {
@@ -52,7 +55,7 @@ export class Cluster {
     return race(this.#search, signal).catch(() => new TryError("no node has answered", 0, {}, false));
   }
 
-  /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
+  /** Queries all nodes in parallel. Prefers the leader, and uses the node that just failed only as a last resort. */
   #ask(): Promise<Status | TryError> {
     const failed = this.#failedNode;
     let best: Status | undefined;
@@ -73,14 +76,17 @@ export class Cluster {
     });
   }
 
-  /** Makes the client ask the nodes again, unless it has done so since that Status; it then returns false. */
+  /** Invalidates a cached Status. Returns false if it had already been invalidated or replaced. */
   forget(status: Status, failedNode?: string): boolean {
     if (this.#status !== status) return false;
     [this.#status, this.#failedNode] = [undefined, failedNode];
     return true;
   }
 
-  /** Returns the Status for a new run. It waits for a leader, or the run would leave locks that nothing can decide. */
+  /**
+   * Waits for a leader, and returns the Status for a new run. Without a leader, the run's prepared branches would hold
+   * their locks with no way to get a decision.
+   */
   async ready(signal: AbortSignal, id?: string): Promise<Status> {
     let last: TryError | undefined;
     for (let n = 0; ; n++) {
@@ -98,7 +104,7 @@ export class Cluster {
     }
   }
 
-  /** Makes one short try, and ignores its result. */
+  /** Sends a request on a best-effort basis: once, with a short timeout, and ignoring the result. */
   async tryOnce(path: string, body: object): Promise<void> {
     await within(1000, undefined, async (signal) => {
       const status = await this.#node(signal);
@@ -115,7 +121,7 @@ export class Cluster {
     });
   }
 
-  /** Repeats a call until it has an answer that another try would not change, or the signal aborts. */
+  /** Resends a request until it succeeds, fails permanently, or the signal aborts. */
   async call<T = Answer>(
     status: Status,
     signal: AbortSignal,
@@ -133,7 +139,8 @@ export class Cluster {
       if (now instanceof TryError) {
         error = now;
       } else {
-        if (now.cluster_id === status.cluster_id) timeline = now.timeline; // another cluster must reject the call
+        // Keep the original cluster id, so that a node of a different cluster rejects the request.
+        if (now.cluster_id === status.cluster_id) timeline = now.timeline;
         const url = `${now.node}/v1/transactions${path}`;
         const cluster = `${status.cluster_id}/${timeline}`;
         const answer = await this.#detector.watch(now, signal, (signal) =>
@@ -141,7 +148,7 @@ export class Cluster {
         );
         if (!(answer instanceof TryError)) return answer;
 
-        // A try that was sent and not rejected may have committed, whatever later tries say.
+        // A try that was sent and not explicitly rejected may have committed, regardless of later responses.
         error = answer;
         tries.sent ||= error.sent;
         tries.unanswered ||= error.sent && !error.rejected;
@@ -149,7 +156,7 @@ export class Cluster {
         this.forget(now, now.node);
       }
 
-      // A try that the deadline has cut short says less about the cause than the one before.
+      // If the deadline interrupted this try, the previous error is more informative.
       if (!last || !signal.aborted) last = error;
       if (!signal.aborted) tries.onRepeat?.();
       if (!(await pause(n, signal))) return last;

@@ -2,18 +2,21 @@ import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as tls from "node:tls";
 
-/** How to reach the cluster. */
+/** The options for connecting to the cluster. The corresponding environment variables are shown in parentheses. */
 export interface ClusterOptions {
   /** The URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES). `http://` works only with `--insecure`. */
   nodes: string[];
   /**
-   * The path of a PEM file with the client's certificate, its CAs and its key, or of a directory with tls.crt, tls.key
-   * and ca.crt (CONCORDAT_CREDENTIALS). It is read again for each new connection.
+   * The path of a PEM file containing the client certificate, CA certificates and private key, or of a directory
+   * containing tls.crt, tls.key and ca.crt (CONCORDAT_CREDENTIALS). The files are reread for every new connection.
    */
   credentials?: string;
-  /** Replaces the certificate (CONCORDAT_TOKEN). */
+  /** A bearer token to use instead of a client certificate (CONCORDAT_TOKEN). */
   token?: string;
-  /** The path of a PEM file with the CAs to trust (CONCORDAT_CA). The default is those of the credentials, or else Node's. */
+  /**
+   * The path of a PEM file of trusted CAs (CONCORDAT_CA). Defaults to the CAs in `credentials`, or else Node's trust
+   * store.
+   */
   ca?: string;
 }
 
@@ -32,7 +35,10 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
   return options;
 }
 
-/** A participant or client on the node's host has a certificate of the same CA. */
+/**
+ * Verifies the server's role as well as its host name, because participants and clients on the same host have
+ * certificates from the same CA.
+ */
 function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
   const [uri] = /URI:"?spiffe:\/\/[^/]*\/(?!node\/)[^,]*/.exec(certificate.subjectaltname ?? "") ?? [];
   if (uri)

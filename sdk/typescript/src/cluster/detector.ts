@@ -1,33 +1,36 @@
-// A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep
-// its locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. So slow tries ask the nodes.
-// See "Following a failover" in docs/design/libraries/cluster.md.
+// Detects a failover while requests to the cluster are in flight.
+//
+// A machine that dies does not close its connections. A request to it would wait for the full timeout, while the run
+// holds its locks. Slowness alone does not prove a failure, however, because a Submit may be waiting for a
+// participant's vote. The detector therefore probes all nodes while a request is slow. See "Following a failover" in
+// docs/design/libraries/cluster.md.
 
 import { withAlarm } from "../support/time.js";
 import { type Status, statusAt } from "./nodes.js";
 import { type Transport, TryError } from "./try.js";
 
-/** After so many ms, the detector watches a try. */
+/** The detector starts to monitor a request after this many milliseconds. */
 const SLOW_AFTER = 500;
-/** The ms between two probes to a URL. */
+/** The interval between probes of the same URL, in milliseconds. */
 const INTERVAL = 100;
-/** After so many probes in a row without a response, a URL is silent. */
+/** A URL counts as silent after this many consecutive unanswered probes. */
 const SILENT_AFTER = 10;
 
-/** Asks the nodes for their Status on behalf of all slow tries of a client. It runs while there are any. */
+/** Polls every node's Status for as long as any of the client's requests is slow. */
 export class FailureDetector {
-  /** The slow tries, each with the Status with which it was sent. */
+  /** The slow requests, and the Status that each was sent with. */
   readonly #waiting = new Set<{ status: Status; controller: AbortController }>();
-  /** The probes to each URL since its last response. */
+  /** The number of probes sent to each URL since its last response. */
   readonly #unanswered = new Map<string, number>();
   #running = false;
 
-  /** forget is told the Status of each try that is given up, and returns whether the client was still using it. */
+  /** `forget` is called with the Status of each abandoned request, and returns whether it was still cached. */
   constructor(
     private readonly transport: Transport,
     private readonly forget: (status: Status) => boolean,
   ) {}
 
-  /** Makes a try with that Status. Its signal also aborts if the try is better sent to another node. */
+  /** Calls `send` with a signal that also aborts if the request should be resent to another node. */
   async watch<T>(status: Status, signal: AbortSignal, send: (signal: AbortSignal) => Promise<T>): Promise<T> {
     let leave: (() => void) | undefined;
     const join = (controller: AbortController) => {
@@ -45,8 +48,8 @@ export class FailureDetector {
   }
 
   /**
-   * Sends a probe to each URL, or stops the detector. It does not wait for earlier probes: behind a load balancer,
-   * one may hang at the dead machine while the next reaches a node that lives.
+   * Probes every URL, or stops the detector if no request is waiting. It does not wait for earlier probes: behind a
+   * load balancer, one probe may hang on the dead machine while the next reaches a live node.
    */
   #probeAll(): void {
     this.#running = this.#waiting.size > 0;
@@ -64,7 +67,7 @@ export class FailureDetector {
     setTimeout(() => this.#probeAll(), INTERVAL).unref();
   }
 
-  /** Gives up the tries that the result of a probe shows to be hopeless. */
+  /** Handles a probe's result, and abandons the requests that are no longer worth waiting for. */
   #learn(node: string, news: Status | TryError): void {
     const responded = !(news instanceof TryError) || news.status !== 0;
     if (responded) this.#unanswered.delete(node);
@@ -82,11 +85,14 @@ export class FailureDetector {
   }
 }
 
-/** Returns nothing if a try that was sent with `old` should go on waiting. `news` names a leader. */
+/**
+ * Returns why a request sent with the `old` Status should be abandoned, or undefined to keep waiting. `news` is a fresh
+ * Status from a node that knows the leader.
+ */
 function reasonToGiveUp(old: Status, news: Status, silent: boolean): string | undefined {
   if (news.cluster_id !== old.cluster_id || news.timeline !== old.timeline) return undefined;
 
-  // A node that lags names a leader of an earlier term.
+  // Compare the terms too, because a lagging node may report the leader of an earlier term.
   const replaced = news.leader !== old.leader && Number(news.term) > Number(old.term);
   if (replaced) return `no answer, and node ${news.leader} leads now`;
   return silent ? `the node no longer answers, but ${news.node} does` : undefined;

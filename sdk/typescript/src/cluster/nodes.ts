@@ -1,4 +1,4 @@
-// What one node says about the cluster.
+// Fetches a node's Status, which describes the cluster as that node sees it.
 
 import { type Transport, TryError } from "./try.js";
 
@@ -10,13 +10,13 @@ export interface Status {
   ready?: boolean;
   cluster_id: string;
   timeline: string;
-  /** The URL that has answered, which may be a load balancer's. */
+  /** The URL that responded, which may belong to a load balancer. */
   node: string;
-  /** When it was asked, by performance.now(). */
+  /** The value of `performance.now()` when the Status was requested. */
   at: number;
 }
 
-/** Asks one URL for its Status. The result is an error unless that node can take a call to a leader. */
+/** Fetches the Status from one URL. Returns an error unless the node is the leader or can forward requests to one. */
 export async function statusAt(transport: Transport, node: string): Promise<Status | TryError> {
   const at = performance.now();
   const status = await transport.send<Status>(`${node}/v1/cluster`, 1000);
@@ -24,7 +24,7 @@ export async function statusAt(transport: Transport, node: string): Promise<Stat
 
   if (!status.leader && !status.ready) return new TryError(`${node} knows no leader`, 503, { reason: "NO_LEADER" });
 
-  // The node has not applied its log yet, and every node would reject a call without the id.
+  // The node has not applied its log yet. Every node would reject a request that lacks the cluster id.
   if (!status.cluster_id) return new TryError(`${node} is still starting`, 503, { reason: "NOT_READY" });
 
   return { ...status, node, at };

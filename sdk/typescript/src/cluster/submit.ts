@@ -1,15 +1,15 @@
-// The two calls that end a run.
+// The two requests that end a run: Submit asks the cluster to commit it, and Release to roll it back.
 
 import { race, within } from "../support/time.js";
 import type { Answer, Cluster, Tries } from "./client.js";
 import type { Status } from "./nodes.js";
 import { TryError } from "./try.js";
 
-/** The work of a participant that prepares it itself, such as a key-value store or a TCC service. */
+/** Work that the cluster sends to a participant to prepare, such as a key-value store or a TCC service. */
 export interface Payload {
-  /** The registered name. */
+  /** The name under which the participant is registered with the cluster. */
   participant: string;
-  /** At most 64 KiB as JSON. */
+  /** Any JSON-serializable value, at most 64 KiB when encoded. */
   payload: unknown;
 }
 
@@ -20,7 +20,7 @@ export interface Submission {
   branches: Payload[];
 }
 
-/** Sends a Submit until it is answered. While it is repeated without an answer, the client starts no new run. */
+/** Sends a Submit until it gets a response. While an unanswered Submit is being resent, no new run starts. */
 export function submit(
   cluster: Cluster,
   status: Status,
@@ -31,7 +31,7 @@ export function submit(
   const { onRepeat } = tries;
   tries.onRepeat = () => {
     onRepeat?.();
-    // A Submit with payloads may only be waiting for a slow vote, so it stops no other run.
+    // A Submit with payloads may just be waiting for a slow vote, so it does not block other runs.
     if (tries.unanswered && body.branches.length === 0) cluster.unanswered.add(answer);
   };
 
@@ -41,9 +41,9 @@ export function submit(
   return answer;
 }
 
-/** Gives up a run, and returns its outcome if that is certain within a second. */
+/** Asks the cluster to roll back a run. Returns the actual outcome if it becomes known within one second. */
 export async function release(cluster: Cluster, status: Status, id: string, body: object): Promise<string | undefined> {
-  // The tries go on after the waiting, or the locks would stay until the run's timeout.
+  // Keep trying in the background after that second. Giving up would leave the locks until the run's timeout.
   const tries = within(10_000, undefined, (signal) => cluster.call(status, signal, `/${id}:release`, body));
   const answer = await within(1000, undefined, (signal) => race(tries, signal)).catch(() => undefined);
   return answer instanceof TryError ? undefined : answer?.outcome;

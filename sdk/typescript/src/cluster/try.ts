@@ -1,4 +1,5 @@
-// One try at one node. fetch cannot present a client certificate, so this uses node:https.
+// The HTTP transport that sends a single request (a "try") to a single node. It uses node:https, because fetch cannot
+// present a client certificate.
 
 import * as http from "node:http";
 import * as https from "node:https";
@@ -11,7 +12,7 @@ import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
 import { type ClusterOptions, tlsOptions } from "./credentials.js";
 
-/** Why a try has failed. status is 0 without a response. */
+/** A failed request to a node. `status` is the HTTP status, or 0 if there was no response. */
 export class TryError extends Error {
   constructor(
     message: string,
@@ -22,12 +23,12 @@ export class TryError extends Error {
     super(message);
   }
 
-  /** RESEND, RETRY or FAIL. The cluster names it, unless the network or a proxy has failed. */
+  /** What to do next: RESEND, RETRY or FAIL. The cluster specifies this, except for network and proxy errors. */
   get action(): string {
     return this.details.action ?? ([0, 429, 502, 503, 504].includes(this.status) ? "RESEND" : "FAIL");
   }
 
-  /** The node says that the try has had no effect. */
+  /** Whether the node confirmed that the request had no effect. */
   get rejected(): boolean {
     return this.details.rejected === "true";
   }
@@ -36,7 +37,7 @@ export class TryError extends Error {
     return this.details.reason === "MAY_HAVE_COMMITTED";
   }
 
-  /** A failed Status needs another configuration, not more time. */
+  /** Whether a failed Status request indicates a configuration problem, which waiting will not fix. */
   get permanent(): boolean {
     const refused = this.status < 500 && this.action !== "RESEND";
     return refused || /CERT|^ERR_SSL_|^UNABLE_TO_/.test(this.details.code ?? "");
@@ -63,7 +64,7 @@ export class Transport {
       );
     }
     for (const node of options.nodes) {
-      // It may be secret, and errors name the node.
+      // The query string may contain a secret, and the URL appears in error messages.
       if (node.includes("?")) {
         throw new TypeError(`remove the query string from the URL of the node ${node.split("?")[0]}`);
       }
@@ -73,10 +74,11 @@ export class Transport {
         throw new TypeError(`${node} would get the token without encryption; use https://, or no token`);
       }
     }
-    tls.createSecureContext(tlsOptions(options)); // reports bad credentials now
+    tls.createSecureContext(tlsOptions(options)); // fail early if the credentials are invalid
     this.nodes = options.nodes.map((node) => node.replace(/\/+$/, ""));
     this.#token = options.token;
-    // A request gets its socket only when that is connected and verified. So without a socket, nothing was sent.
+    // Hand a socket to its request only once it is connected and verified. A request that never received a socket has
+    // then definitely not been sent.
     const agent = (Agent: typeof http.Agent, event: string, dial: (to: net.TcpNetConnectOpts) => net.Socket) =>
       Object.assign(new Agent({ keepAlive: true, timeout: 60_000 }), {
         createConnection(
@@ -97,14 +99,14 @@ export class Transport {
     };
   }
 
-  /** Makes the next requests connect again. */
+  /** Closes the idle connections, so that the next requests reconnect. */
   closeIdleConnections(): void {
     for (const agent of Object.values(this.#agents)) {
       for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
     }
   }
 
-  /** Sends one request; without a body it is a GET. It returns an error instead of throwing it. */
+  /** Sends one request: a POST if it has a body, and a GET otherwise. Errors are returned, not thrown. */
   async send<T>(
     url: string,
     timeout: number,
@@ -115,7 +117,8 @@ export class Transport {
     const headers = {
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
       ...(body && { "content-type": "application/json" }),
-      ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }), // a Status is shared by many transactions
+      // Status requests have no `cluster`. They are not traced, because many transactions share one.
+      ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }),
       ...(this.#token && { authorization: `Bearer ${this.#token}` }),
     };
     const { protocol } = new URL(url);

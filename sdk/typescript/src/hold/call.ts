@@ -1,60 +1,65 @@
-// What the library needs of an HTTP client, to make a call and later to end the hold that this has begun.
+// The interface that an HTTP client adapter implements, both to make a call and to end any hold that the call begins.
 
-/** A call as the application has made it. T is the response of the HTTP client. */
+/** A call made by the application. `T` is the HTTP client's response type. */
 export interface OutgoingCall<T> {
-  /** In upper case. */
+  /** The HTTP method, in upper case. */
   method: string;
   url: URL;
-  /** With names in lower case. */
+  /** The request headers, with lowercase names. */
   headers: Record<string, string>;
   signal?: AbortSignal;
-  /** The client's own instrumentation adds `traceparent`, so the library must not. */
+  /** Set this if the client's own instrumentation adds `traceparent`, so that the library does not add it too. */
   propagatesTrace?: boolean;
   /**
-   * Sends one HTTP request, without following redirects, and resolves for every status. The library calls it again to
-   * follow a redirect, to find the replica that has a hold, and later to end that hold. So keep the body in memory.
+   * Sends one HTTP request without following redirects, and resolves whatever the status. The library calls this again
+   * to follow a redirect, to find the replica that owns a hold, and to end that hold, so the adapter must keep the
+   * request body in memory.
    */
   send(request: CallRequest): Promise<CallResponse<T>>;
   /**
-   * Decides whether to follow a redirect; by default none is followed. It may change `next`, and must throw when `count`,
-   * which starts at 1, exceeds the client's limit.
+   * Decides whether to follow a redirect. If omitted, redirects are not followed. It may modify `next`, and must throw
+   * if `count`, which is 1 for the first redirect, exceeds the client's limit.
    */
   follow?(next: Pick<CallRequest, "method" | "url" | "headers">, response: T, count: number): boolean;
   /**
-   * Returns the status if an error of `send` shows the application a response, as after a body that broke off. The
-   * application could act on that answer, so a serializable run then cannot commit. Omit it if no error does.
+   * Returns the HTTP status if an error from `send` exposes a response to the application, for example after a
+   * truncated body. The application could act on that response, so a serializable run can then no longer commit. Omit
+   * this if errors never contain a response.
    */
   statusIn?(error: unknown): number | undefined;
 }
 
-/** What an adapter must send. */
+/** A request that the adapter must send. */
 export interface CallRequest {
   method: string;
   url: URL;
-  /** They replace those of the call. */
+  /** The headers to send instead of the original call's headers. */
   headers: Record<string, string>;
   /** Whether to send the body of the call, if it has one. */
   withBody: boolean;
-  /** It replaces that of the call. */
+  /** The signal to use instead of the original call's signal. */
   signal: AbortSignal;
   /** The connection leads to the wrong replica, so do not reuse it. In HTTP/1.1, send `Connection: close`. */
   closeConnection: boolean;
-  /** The call is over, and this request ends the hold that it began. The call's timeout and cancellation do not apply. */
+  /**
+   * Whether this request ends the hold of a completed call. If so, do not apply that call's timeout or cancellation.
+   */
   endsHold: boolean;
 }
 
 export interface CallResponse<T> {
   value: T;
   status: number;
-  /** Returns a header by its name in lower case. Join repeated headers with a comma. */
+  /** Returns a header, given its lowercase name. Join repeated headers with commas. */
   header(name: string): string | null | undefined;
-  /** Returns the start of the body. It is called only for a response that the application does not get. */
+  /** Returns the beginning of the body. Called only for responses that the application never receives. */
   text(): string | Promise<string>;
-  /** Frees the connection of such a response. It may be called twice. */
+  /** Releases the connection of a response that the application never receives. May be called twice. */
   discard(): void;
   /**
-   * Reports whether the application has got an error while it read the body. It may then have repeated the call, so the
-   * call's writes must not commit. The library asks at the end of the request. Omit it if `send` reads the whole body.
+   * Reports whether the application got an error while reading the body. It might then have repeated the call, so the
+   * call's writes must not commit. The library checks this when the request ends. Omit it if `send` reads the whole
+   * body.
    */
   bodyFailed?(): boolean;
 }

@@ -1,4 +1,4 @@
-// One HTTP request of a run: signing it, sending it until a replica takes it, and checking the response.
+// Delivers one HTTP request within a run: signs it, resends it until a replica accepts it, and checks the response.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
@@ -19,20 +19,20 @@ import { traceHeaders } from "../wire/trace.js";
 import type { CallRequest, CallResponse, OutgoingCall } from "./call.js";
 import type { Sender } from "./sender.js";
 
-/** After this many answers from replicas without the hold, it counts as lost. */
+/** A "miss" is a response from a replica that does not own the hold. After this many, the hold is considered lost. */
 const MAX_MISSES = 256;
-/** From this many misses on, a call pauses, so that it leaves the rhythm of other calls at a round-robin balancer. */
+/** After this many misses, add random delays to break lockstep with other calls at a round-robin load balancer. */
 const MISSES_WITHOUT_PAUSE = 32;
-/** This many answers in a row from one replica suggest a balancer that chooses by connection. */
+/** This many consecutive responses from one replica suggest that the load balancer picks a replica per connection. */
 const STUCK = 4;
-/** After this many failures to connect in a row, the whole service counts as down. */
+/** After this many consecutive connection failures, the whole service is considered down. */
 const MAX_CONNECT_FAILURES = 16;
 
 export type Target = Pick<CallRequest, "method" | "url" | "headers" | "withBody" | "signal">;
 
 export interface Answer<T> {
   response: CallResponse<T>;
-  /** Undefined without a valid header. */
+  /** The parsed Concordat-Receipts header, or undefined if it is missing or invalid. */
   receipts?: Receipts;
 }
 
@@ -44,13 +44,13 @@ export class Exchange<T> {
     private readonly hold: { tickets?: Tickets; end?: End },
   ) {}
 
-  /** Leaves out the credentials and the query, which do not belong in an error message. */
+  /** Describes the request for an error message, omitting credentials and the query string. */
   describe(response?: CallResponse<T>): string {
     const { method, url } = this.target;
     return `${method} ${url.origin}${url.pathname}${response ? `: ${response.status}` : ""}`;
   }
 
-  /** Sends the request again for as long as a signed answer says that no handler has run. */
+  /** Sends the request, and resends it for as long as a signed response confirms that no handler ran. */
   async send(): Promise<Answer<T>> {
     const { sender } = this;
     const giveUpAt = sender.remaining / 2;
@@ -88,7 +88,7 @@ export class Exchange<T> {
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
       }
 
-      // A client closes its connection after the response, so this takes effect one try later.
+      // Clients close a connection only after the response, so ask one request ahead.
       newConnection ||= Math.max(busy, streak.length) >= STUCK - 1;
     }
   }
@@ -98,7 +98,7 @@ export class Exchange<T> {
     return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause);
   }
 
-  /** Skips the dead replicas that a load balancer may choose while the run has a hold. */
+  /** Sends the request. In a hold, resends it if connecting fails: the load balancer may have picked a dead replica. */
   async #sendUntilConnected(closeConnection: boolean): Promise<Answer<T>> {
     const { sender } = this;
     const hasHold = Boolean(this.hold.tickets?.size);
@@ -159,7 +159,10 @@ export class Exchange<T> {
     return { response, receipts };
   }
 
-  /** Records the failure that a response reports. It throws that, except a conflict: the application gets that response. */
+  /**
+   * Records and throws any failure that a response reports. A conflict is only recorded, so that the application still
+   * receives the response.
+   */
   async checkFailure({ response, receipts }: Answer<T>, secondCallAdvice?: string): Promise<void> {
     const { sender } = this;
     const [first, kind, detail = ""] = receipts?.words ?? [];
@@ -187,7 +190,7 @@ export class Exchange<T> {
     throw sender.failures.fail(failure, `the service has ${verb} (${what})`, { cause });
   }
 
-  /** Returns the receipts of a response, or undefined unless it lists them completely and all are of this run. */
+  /** Returns a response's receipts, or undefined if the list is incomplete or does not belong to this run. */
   listed({ receipts }: Answer<T>): string[] | undefined {
     const [count, ...list] = receipts?.words ?? [];
     const isComplete = count === (list.length === 0 ? "none" : String(list.length)) && list.length <= MAX_RECEIPTS;
@@ -205,18 +208,23 @@ function isConnectError(error: unknown): boolean {
   return Array.isArray(errors) ? errors.length > 0 && errors.every(isConnectError) : isConnectError(cause);
 }
 
-/** A service that refuses may have no key, so it cannot sign. So nothing but the reason is read. */
+/**
+ * Detects a response that refuses the transaction. Refusals are unsigned, because the service may not have our key, so
+ * every parameter except the reason is ignored.
+ */
 function refusalIn(response: CallResponse<unknown>): { reason?: string } | undefined {
   const header = response.status === 403 ? parseReceipts(response.header(RECEIPTS_HEADER) ?? "") : undefined;
   return header?.words.join(" ") === "refused" ? { reason: header.reason } : undefined;
 }
 
-/** Reports whether the service could not take part. Status 500 does not say that: many services decline with it. */
+/**
+ * Reports whether the service was unavailable. Status 500 does not count, as many services use it for business errors.
+ */
 function isOutage(response: CallResponse<unknown>): boolean {
   return Boolean(refusalIn(response)) || [502, 503, 504].includes(response.status);
 }
 
-/** Discards a response, and returns the start of its body unless that does not arrive. */
+/** Discards a response. Returns the beginning of its body, if that arrives within a second. */
 export async function quote(response: CallResponse<unknown>): Promise<string | undefined> {
   const read = async (signal: AbortSignal) => race(Promise.resolve(response.text()), signal);
   const text = await within(1000, undefined, read).catch(() => "");

@@ -5,13 +5,13 @@ import { LocalBranch } from "../localtx/branch.js";
 import { Statements } from "../localtx/statement.js";
 import type { Turns } from "../localtx/turns.js";
 
-/** A branch that stays open between the calls of a run. Each call has a savepoint, which can undo it. */
+/** A branch that stays open between the calls of a run. Each call runs in its own savepoint, so it can be undone. */
 export class HeldBranch {
-  /** The branch as its latest request uses it. */
+  /** The latest request's view of the branch. */
   local: LocalBranch;
 
   readonly #statements: Statements;
-  /** The depth of the first call whose rows the caller believes to be locked, although nothing protects them. */
+  /** The depth of the first call that released row locks which the caller believes are still held. */
   #lostLocksAt?: number;
 
   constructor(
@@ -32,7 +32,7 @@ export class HeldBranch {
     return this.local;
   }
 
-  /** Continues the branch in a later call, behind a savepoint that can undo the call. */
+  /** Starts a later call on the branch, inside a new savepoint. */
   beginCall(scope: BranchScope, turns: Turns): void {
     const { branch } = this;
     if (this.#statements.irreversibleChange) {
@@ -48,17 +48,17 @@ export class HeldBranch {
     branch.setCallSavepoint();
   }
 
-  /** Ends a successful call of a held branch. Afterwards `seemsWritten` also covers hidden writes. */
+  /** Ends a successful call. Afterwards, `branch.seemsWritten` also reflects writes made by stored functions. */
   async endCall(): Promise<void> {
     const { branch } = this;
     await branch.ensureRunning(); // the next call's savepoint needs a transaction
     await branch.protocol.endCall?.();
 
-    // `admitWrite` has refused the visible writes, but a stored function may have written too.
+    // `admitWrite` rejects explicit writes, but a stored function may have written too.
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
-    // A view may have written. A failed read of a later call cannot undo that, and so must not fail the run for it.
+    // This call may have written through a view. That write must not be blamed on the shared reads of a later call.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
     // The stricter levels prevent a lost update without the lock.
@@ -78,7 +78,7 @@ export class HeldBranch {
   async rollBackCall(): Promise<void> {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
-    this.#statements.noteMayHaveWritten(); // the database also remembers a view's write that is rolled back
+    this.#statements.noteMayHaveWritten(); // the database also remembers hidden writes that were rolled back
 
     try {
       if (branch.state === "new") await branch.ensureRunning();

@@ -1,3 +1,23 @@
+// This directory keeps a service's branches open between calls, so that a later call can see an earlier call's writes.
+//
+// A service normally prepares its branches before it responds, and a prepared branch accepts no more statements. If the
+// caller asks for a "hold", the service leaves its branches open and returns a "ticket" instead of a receipt. The
+// ticket identifies the "holder" (the process with the open connections) and the "step" (one execution of a call
+// there).
+//
+// For example, a caller creates an order and then adds a line to it:
+//
+// 1. POST /orders reaches replica A, which begins a branch, runs the handler, and returns a ticket for step 1.
+// 2. POST /orders/7/lines carries that ticket, but the load balancer picks replica B. B responds with status 421
+//    without running the handler, and the caller's library resends the request until it reaches A.
+// 3. A sets a savepoint, runs the handler on the same connection, and returns a ticket for step 2. If that response is
+//    lost and the call is repeated with the first ticket, A rolls back step 2 first, so the line is added only once.
+// 4. The caller's function returns. Its library sends an OPTIONS request with the latest ticket, and A prepares the
+//    branch and responds with the receipt.
+//
+// This file, held-branch.ts and holder.ts implement the service's side. exchange.ts and remote-hold.ts implement the
+// sender's side. See docs/design/libraries/hold.md.
+
 import { Branch } from "../branch/branch.js";
 import type { Pool } from "../branch/pool.js";
 import type { BranchScope } from "../branch/scope.js";
@@ -14,26 +34,26 @@ import type { HeldWork, Step } from "./steps.js";
 
 const MAX_STEPS = 256;
 
-/** What a hold needs of its holder. */
+/** The part of a Holder that a hold depends on. */
 export interface Registry<Callback> {
   readonly id: string;
   readonly maxHolds?: number;
   readonly holds: Set<Hold<Callback>>;
-  /** Gets the callbacks of steps that were undone. */
+  /** Called with the callbacks of steps that have been rolled back. */
   onRolledBack(callbacks: Callback[], run: string): void;
 }
 
 /**
  * The branches that a service keeps open between the calls of one run.
  *
- * Each call is a request of its own, which borrows the branches between `enter` and `leave`. The request with
- * end=prepare takes them over for good, and prepares them like an ordinary request.
+ * Each call is a separate request, which borrows the branches between `enter` and `leave`. The final request, with
+ * `end=prepare`, takes ownership of them and prepares them as an ordinary request would.
  */
 export class Hold<Callback> {
   readonly branches = new Map<Pool, HeldBranch>();
-  /** All its tickets, also those of steps that were undone. */
+  /** Every ticket that the hold has issued, including those for steps that were rolled back. */
   readonly issued = new Set<string>();
-  /** Resolves when it has been rolled back or handed over. */
+  /** Resolves when the hold has been rolled back, or handed over to be prepared. */
   readonly finished: Promise<void>;
 
   readonly #steps: Step<Callback>[] = [];
@@ -50,7 +70,7 @@ export class Hold<Callback> {
     this.#deadline = performance.now() + timeout;
     holder.holds.add(this);
 
-    // A call in progress has the same deadline, and reports the timeout itself.
+    // There is no need to interrupt a running call: it has the same deadline, and reports the timeout itself.
     const timer = setTimeout(() => this.#turn.run(() => this.#rollBack()), timeout).unref();
     this.finished = new Promise((resolve) => {
       this.#finish = () => {
@@ -69,17 +89,17 @@ export class Hold<Callback> {
     return [...this.branches.values()].some(({ branch }) => branch.lost);
   }
 
-  /** Waits for a request's turn. Unless this rejects, `leave` or `handOver` must follow. */
+  /** Waits for exclusive use of the hold. Unless this rejects, call `leave` or `handOver` afterwards. */
   async enter(work: HeldWork): Promise<void> {
     this.#current = { work, unlock: await this.#turn.lock(work.turns.signal) };
   }
 
-  /** Returns to the state that a ticket names. The sender has not seen the responses of later steps, so those must leave nothing. */
+  /** Rolls back every step after the ticket's step. The sender never saw their responses, so they must not commit. */
   async returnTo(ticket: string, { turns }: HeldWork): Promise<void> {
     const index = this.#steps.findIndex((step) => step.ticket === ticket);
     if (index < 0) throw turns.failures.failConflict("lost-hold");
 
-    // In the request's turn, so that its timeout cannot end the hold in the middle of this.
+    // Run inside `inTurn`, so that the request's timeout cannot end the hold halfway through the rollback.
     await turns.inTurn(async () => {
       const forgotten = this.#steps.splice(index + 1);
       for (const step of [...forgotten].reverse()) await this.#forget(step);
@@ -89,7 +109,7 @@ export class Hold<Callback> {
     turns.signal.throwIfAborted();
   }
 
-  /** Gives the current request the hold's branch in a pool, and begins one if there is none. */
+  /** Lends the hold's branch for a pool to the current request, creating the branch if necessary. */
   async use(work: HeldWork, scope: BranchScope, pool: LimitedPool): Promise<LocalBranch> {
     let held = this.branches.get(pool);
     if (held) held.beginCall(scope, work.turns);
@@ -99,7 +119,7 @@ export class Hold<Callback> {
     return held.local;
   }
 
-  /** Gives a new branch a slot and a connection. It waits for the slot as long as for a connection. */
+  /** Creates a branch with a hold slot and a connection. The wait for a slot has the same limit as a pool checkout. */
   async #add(scope: BranchScope, turns: Turns, pool: LimitedPool): Promise<HeldBranch> {
     const branch = new Branch(scope, pool, pool.dialect, true);
     const limit = this.holder.maxHolds ?? pool.slots.defaultLimit;
@@ -123,7 +143,7 @@ export class Hold<Callback> {
     const held = new HeldBranch(branch, turns);
     this.branches.set(pool, held);
 
-    // The driver reports when an agent has ended the session of a lost hold. Its other connections are then free too.
+    // If an agent terminates one session of a lost hold, the driver notices. Release the other connections too.
     branch.onRelease = () => {
       pool.slots.free(this);
       if (branch.lost) void this.#turn.run(async () => this.#isBroken && (await this.#rollBack()));
@@ -132,8 +152,8 @@ export class Hold<Callback> {
   }
 
   /**
-   * Makes the work of the current request a step, and returns its ticket. There is none if there is nothing to hold.
-   * The step takes the callbacks out of their array.
+   * Records the current request's work as a step, and returns its ticket, or undefined if there is nothing to hold. The
+   * callbacks move to the step, leaving the given array empty.
    */
   keep(work: HeldWork, callbacks: Callback[]): string | undefined {
     const isEmpty = this.#steps.length + this.branches.size + work.remoteHolds.list.length === 0;
@@ -151,7 +171,7 @@ export class Hold<Callback> {
     return ticket;
   }
 
-  /** Ends the turn of the current request, and undoes its work unless that was kept. */
+  /** Admits the next request. The current request's work is undone unless `keep` has recorded it. */
   async leave(work: HeldWork): Promise<void> {
     const { failures, signal } = work.turns;
     const wasKept = this.#steps.at(-1)?.turns === work.turns;
@@ -202,13 +222,16 @@ export class Hold<Callback> {
     this.#current = undefined;
   }
 
-  /** Undoes the latest step. The branches that it began stay open: its sender may have passed their reads on in a 404. */
+  /**
+   * Undoes the latest step. Branches that the step began stay open, because an intermediate service may have turned
+   * their reads into a 404 on which the caller relies.
+   */
   async #forget(work: HeldWork): Promise<void> {
     const undone = work.branches.map((held) => held.branch.limit(0, () => held.forgetCall()));
     await Promise.all([...undone, work.remoteHolds.drop()]);
   }
 
-  /** Undoes a call that has not become a step. The branches and holds that it began end. */
+  /** Undoes a call that was not recorded as a step, and ends the branches and downstream holds that it began. */
   async #undo(work: HeldWork, { needsReads = false } = {}): Promise<void> {
     const undone = work.branches.map((held) => {
       const { branch } = held;

@@ -4,10 +4,13 @@ import { randomName } from "../wire/names.js";
 import { isServiceName } from "../wire/ticket.js";
 import type { Hold, Registry } from "./hold.js";
 
-/** One for each service that has a name. */
+/** The holders in this process: one for each service that has a `serviceName`. */
 const allHolders = processWide("holders", new Set<Holder<unknown>>());
 
-/** The holds of one service in one process. Another service with the same name has another id, and cannot find them. */
+/**
+ * The registry of one service's holds in one process. Tickets contain its random `id`, so another service cannot reach
+ * these holds even if it has the same name.
+ */
 export class Holder<Callback> implements Registry<Callback> {
   readonly id = randomName(16);
   readonly holds = new Set<Hold<Callback>>();
@@ -22,19 +25,20 @@ export class Holder<Callback> implements Registry<Callback> {
     allHolders.add(this as Holder<unknown>);
   }
 
-  /** Returns the hold of the run ID:RUN that has issued a ticket, unless it has ended. */
+  /** Returns the open hold that issued `ticket` for the run `ID:RUN`, if there is one. */
   find(run: string, ticket = ""): Hold<Callback> | undefined {
     return [...this.holds].find((hold) => hold.run === run && hold.issued.has(ticket));
   }
 }
 
 /**
- * The first step of a graceful stop. The services of this process take no new holds, so callers go to other replicas.
- * Open holds get some time to finish; the rest is rolled back, and their callers retry.
+ * Starts a graceful shutdown. The services in this process stop accepting new holds, so that callers move to other
+ * replicas. Existing holds get up to `timeout` to finish. Any that remain are rolled back, and their callers get a
+ * retryable conflict.
  *
- * Call it before you close the server, because a hold needs further requests to finish.
+ * Call this before closing the server, because a hold needs further requests in order to finish.
  *
- * @param timeout how long to wait, in ms
+ * @param timeout how long to wait, in milliseconds
  */
 export async function finishHolds(timeout = 5000): Promise<void> {
   const holders = [...allHolders];

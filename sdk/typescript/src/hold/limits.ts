@@ -2,7 +2,7 @@ import { EventEmitter, once } from "node:events";
 import type { Pool } from "../branch/pool.js";
 import { Mutex } from "../support/mutex.js";
 
-/** The default of maxHolds for a pool without a limit. */
+/** The default for `maxHolds` if the pool's size is unlimited. */
 const WITHOUT_POOL_LIMIT = 8;
 
 /** A pool whose connections can be held. */
@@ -10,7 +10,7 @@ export interface LimitedPool extends Pool {
   readonly slots: HoldSlots;
 }
 
-/** The hold that has a slot. */
+/** A hold that occupies a slot. */
 interface Occupant {
   drop(): Promise<unknown>;
 }
@@ -28,7 +28,7 @@ export class HoldSlots {
     return size && Number.isFinite(size) ? Math.floor(size * 0.75) : WITHOUT_POOL_LIMIT;
   }
 
-  /** Waits until fewer than limit slots are taken. It rejects if the signal aborts first. */
+  /** Takes a slot once fewer than `limit` are in use. Rejects if the signal aborts first. */
   async take(hold: Occupant, limit: number, signal: AbortSignal): Promise<void> {
     const unlock = await this.#queue.lock(signal);
     try {

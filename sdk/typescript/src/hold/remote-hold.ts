@@ -5,10 +5,13 @@ import type { OutgoingCall } from "./call.js";
 import { Exchange, quote, type Target } from "./exchange.js";
 import type { Sender } from "./sender.js";
 
-/** Headers that belong to one request. With an idempotency key, a gateway would replay the call's response. */
+/**
+ * Headers that apply only to the original call, and are left out of the request that ends its hold. For example,
+ * reusing an idempotency key would make a gateway replay the call's response.
+ */
 const OF_ONE_REQUEST = /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency-key)$/;
 
-/** A hold that a call has begun in another service. It is ended at the URL of that call, with its credentials. */
+/** A hold that a call began in another service. The request that ends it reuses that call's URL and credentials. */
 export class RemoteHold {
   readonly #target: Omit<Target, "signal">;
 
@@ -64,10 +67,10 @@ export class RemoteHold {
   }
 
   /**
-   * Rolls the hold back. If that fails, the agents end it when the run has ended.
+   * Asks the service to roll back its hold. If that fails, the agents terminate the hold when the run ends.
    *
-   * @param needsReads a later write of the run may rely on what the hold has read. Only the answer reports its
-   * protected reads, so the run fails without one.
+   * @param needsReads whether a later write in the run may depend on what the hold read. Only the service's response
+   * reports those protected reads, so the run then fails if there is no response.
    */
   async drop(sender: Sender, needsReads: boolean): Promise<void> {
     const tickets = new Map([this.firstTicket]);
@@ -83,7 +86,7 @@ export class RemoteHold {
   }
 }
 
-/** The holds that the calls of one request have begun, and which it must end. */
+/** The downstream holds that one request's calls began. The request must prepare or drop all of them. */
 export class RemoteHolds {
   readonly list: RemoteHold[] = [];
 
@@ -99,7 +102,7 @@ export class RemoteHolds {
       list.shift();
     }
 
-    // A ticket that is not done stands for work without a receipt, which the commit would leave out.
+    // A ticket that is not marked as done represents work without a receipt, which the commit would leave out.
     const [open] = [...sender.changedTickets].find(([, ticket]) => ticket !== DONE) ?? [];
     if (open) {
       throw sender.failures.fail(
@@ -110,7 +113,7 @@ export class RemoteHolds {
     }
   }
 
-  /** See RemoteHold.drop. */
+  /** Drops all the holds. See {@link RemoteHold.drop}. */
   async drop({ needsReads = false } = {}): Promise<void> {
     await Promise.all(this.list.splice(0).map((hold) => hold.drop(this.sender, needsReads)));
   }

@@ -5,22 +5,22 @@ import { participantOf } from "../wire/names.js";
 import type { RunParameters } from "../wire/signing.js";
 import { MAX_TICKETS, type Tickets } from "../wire/ticket.js";
 
-/** What one request sends with its calls, and what it has learned from their responses. */
+/** The state of one request's outgoing calls: what to send with them, and what their responses have reported. */
 export class Sender {
-  /** ID:RUN */
+  /** The run's full name, in the form ID:RUN. */
   readonly runName: string;
-  /** The receipts of its calls. */
+  /** The receipts that the calls have returned. */
   readonly receipts = new Set<string>();
-  /** The tickets that its calls have returned. */
+  /** The tickets that the calls have returned. */
   readonly changedTickets: Tickets = new Map();
-  /** The participants in which the request or its calls have made protected reads that have ended. */
+  /** The participants in which a branch with protected reads has ended, in this request or downstream. */
   readonly protectedReads = new Set<string>();
   readonly log = new CallLog();
   madeCall = false;
-  /** In a serializable run: a call has answered, but nothing will validate the reads behind that answer. */
+  /** In a serializable run, whether a response was based on reads that will not be validated. */
   hasUnvalidatedReads = false;
 
-  /** The deadline is by `performance.now()`. */
+  /** `deadline` is a `performance.now()` value. */
   constructor(
     readonly parameters: RunParameters & { signingKey?: string },
     private readonly deadline: number,
@@ -33,18 +33,21 @@ export class Sender {
     return this.turns.failures;
   }
 
-  /** The ms until the deadline. */
+  /** The time until the deadline, in milliseconds. */
   get remaining(): number {
     return this.deadline - performance.now();
   }
 
-  /** The tickets for its next call, if it is holding. */
+  /** The tickets to send with the next call, or undefined if the request does not use holds. */
   get tickets(): Tickets | undefined {
     const given = this.parameters.tickets;
     return given && new Map([...given, ...this.changedTickets]);
   }
 
-  /** A read and a write in two database transactions can lose an update, although the isolation level forbids that. */
+  /**
+   * Fails the run if it made a protected read and a write in separate transactions on the same database. That could
+   * lose an update, even though the isolation level promises otherwise.
+   */
   checkProtectedReads(ownReceipts: string[]): void {
     if (this.protectedReads.size === 0) return;
 

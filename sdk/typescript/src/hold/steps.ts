@@ -5,14 +5,14 @@ import type { RemoteHolds } from "./remote-hold.js";
 /** The work of one request in a hold. */
 export interface HeldWork {
   readonly turns: Turns;
-  /** The branches of the hold that it has used. */
+  /** The held branches that the request has used. */
   readonly branches: HeldBranch[];
   readonly remoteHolds: RemoteHolds;
   /** Interrupts the request. */
   cancel(reason: unknown): void;
 }
 
-/** One execution of a call, whose work is kept. The hold does not look into its callbacks. */
+/** A completed call whose work the hold has kept. The callbacks are opaque to the hold. */
 export interface Step<Callback> extends HeldWork {
   readonly ticket: string;
   readonly callbacks: Callback[];

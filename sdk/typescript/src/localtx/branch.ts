@@ -1,3 +1,27 @@
+// This directory emulates the application's own "local transactions" with savepoints inside a branch.
+//
+// Existing handlers begin, commit and roll back their own transactions, but nothing may really commit until the cluster
+// has decided. A request therefore uses one real transaction per database, the branch, and each local transaction
+// becomes a savepoint in it.
+//
+// For example, a handler saves an order, and then tries to redeem a coupon but changes its mind. PostgreSQL receives:
+//
+//   the application         the database
+//   BEGIN                   SAVEPOINT concordat_0
+//   INSERT INTO orders      INSERT INTO orders
+//   COMMIT                  RELEASE SAVEPOINT concordat_0
+//   BEGIN                   SAVEPOINT concordat_0
+//   UPDATE coupons          UPDATE coupons
+//   ROLLBACK                ROLLBACK TO SAVEPOINT concordat_0; RELEASE SAVEPOINT concordat_0
+//
+// When the handler responds, the branch is prepared with the order but without the coupon update.
+//
+// A savepoint is not quite a transaction: it has no snapshot or isolation level of its own, its SET LOCAL outlives it,
+// and two savepoints cannot be rolled back independently. The code here either hides each difference or fails the run.
+//
+// A statement passes through session.ts, which intercepts BEGIN and COMMIT; overlap.ts, which waits for the connection;
+// savepoint.ts, which sets savepoints; and statement.ts, which sends it. See docs/design/libraries/localtx.md.
+
 import type { Branch } from "../branch/branch.js";
 import { Scheduler } from "./overlap.js";
 import { Savepoints } from "./savepoint.js";
@@ -6,14 +30,14 @@ import type { Statements } from "./statement.js";
 import type { Turns } from "./turns.js";
 
 /**
- * A branch as one request uses it. A held branch gets a new one for each call, so that the connections of an earlier
- * handler stay with their ended request.
+ * One request's view of a branch. A held branch gets a new LocalBranch for each call, so that connections left over
+ * from an earlier handler stay tied to their finished request.
  */
 export class LocalBranch implements SharedConnection {
   readonly branch: Branch;
   readonly savepoints: Savepoints;
   readonly scheduler: Scheduler;
-  /** The connections that the application holds. All of them share that of the branch. */
+  /** The connections that the application has checked out. In reality, they all share the branch's connection. */
   readonly sessions = new Set<Session>();
 
   constructor(
@@ -26,7 +50,7 @@ export class LocalBranch implements SharedConnection {
     turns.sessionsOfBranches.push(this.sessions);
   }
 
-  /** A connection that the application has not released has changed the state of the database session. */
+  /** Whether a connection that the application has not released has changed the database session's state. */
   get hasChangedState(): boolean {
     return [...this.sessions].some((session) => session.changedState);
   }
@@ -35,7 +59,7 @@ export class LocalBranch implements SharedConnection {
   async endWork(): Promise<void> {
     const rollbackError = await this.#abandonTransactions();
 
-    // An earlier statement may have lost the branch too, and the application may have caught that error.
+    // An earlier statement may also have broken the branch, with an error that the application caught.
     const lost = this.branch.lost ?? rollbackError;
     const { failures } = this.turns;
     if (!lost || failures.failure) return;
@@ -44,7 +68,7 @@ export class LocalBranch implements SharedConnection {
     else failures.fail("rollback-only", "a branch cannot commit", { cause: lost });
   }
 
-  /** Rolls back the open transaction of every session, also after an error. Returns the first error. */
+  /** Rolls back every session's open transaction, continuing after errors. Returns the first error. */
   async #abandonTransactions(): Promise<Error | undefined> {
     let firstError: Error | undefined;
     for (const session of this.sessions) {

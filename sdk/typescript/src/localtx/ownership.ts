@@ -4,7 +4,7 @@ import type { LocalTransaction } from "./transaction.js";
 
 type Transactions = readonly LocalTransaction[];
 
-/** The transactions in which a promise, timer or other asynchronous resource was created, also indirectly. */
+/** Tags a promise, timer or other async resource with the transactions that created it, directly or indirectly. */
 const ORIGIN = Symbol("concordat.origin");
 type Resource = { [ORIGIN]?: Transactions };
 
@@ -13,8 +13,9 @@ let resumed: Transactions | undefined;
 
 const currentOrigin = () => resumed ?? (executionAsyncResource() as Resource)[ORIGIN];
 
-// An AsyncLocalStorage cannot do this, because the library does not call the code of a transaction; it only answers it.
-// The hook slows down all promises, so it is enabled only during requests that have had a local transaction.
+// Propagates the tag to new async resources. AsyncLocalStorage cannot do this, because the library never calls a local
+// transaction's code; it only resolves the promises that the code awaits. The hook slows down all promises, so it is
+// enabled only while a request that has used a local transaction is active.
 const hookUsers = new Set<Ownership>();
 const hook = createHook({
   init(_id, _type, _trigger, resource: Resource) {
@@ -24,21 +25,23 @@ const hook = createHook({
 });
 
 /**
- * Tells which local transactions the running code is certainly inside.
+ * Determines which local transactions the running code is definitely inside.
  *
- * JavaScript's tasks have no identity, and those of one request share its context. But Node runs everything that an
- * immediate has resumed before the next immediate. So if a statement's result is delivered in an immediate of its own,
- * the code that runs until the next one has awaited that statement. After any other wait, such as for a timer, only
- * `ancestors` is known until the transaction's next statement.
+ * JavaScript tasks have no identity, and all tasks of a request share one async context. However, Node runs all the
+ * promise continuations triggered by one `setImmediate` callback before it starts the next. If a statement's result is
+ * delivered in its own immediate, any code that runs before the next immediate must have been awaiting that statement.
+ *
+ * Once that code awaits something else, such as a timer, the certainty is lost. Only `ancestors` is then available,
+ * until the transaction's next statement completes.
  */
 export class Ownership {
-  /** Empty if the running code is outside all transactions, or if that is unknown. */
+  /** The transactions that the running code is definitely inside. Empty if there are none, or if it is unknown. */
   known: Transactions = [];
   /** The number of results that are about to be delivered. */
   delivering = 0;
   #closed = false;
 
-  /** The running code is inside these transactions, or belongs to a task that they have started and do not await. */
+  /** The transactions that the running code is either inside, or was started from without being awaited. */
   get ancestors(): Transactions {
     return currentOrigin() ?? [];
   }
@@ -48,7 +51,7 @@ export class Ownership {
     if (hookUsers.delete(this) && hookUsers.size === 0) hook.disable();
   }
 
-  /** Resolves so that whatever awaits it is known to be inside these transactions. */
+  /** Resolves in its own immediate, so that the awaiting code is known to be inside the given transactions. */
   async resume(transactions: Transactions): Promise<void> {
     if (transactions.length === 0 || this.#closed) return;
     hookUsers.add(this);

@@ -1,4 +1,4 @@
-// A database without read-only savepoints cannot refuse the writes of a read-only local transaction. So the library does.
+// Enforces read-only local transactions in databases that cannot make a savepoint read-only (MariaDB and MySQL).
 
 import type { Dialect } from "../branch/dialect.js";
 import { readOnlyError } from "../branch/sql-error.js";
@@ -6,7 +6,7 @@ import type { Statement } from "./sqltext/sqltext.js";
 import type { Statements } from "./statement.js";
 import type { LocalTransaction } from "./transaction.js";
 
-/** Gives a transaction the session's read-only default, which the database applies only when a real one begins. */
+/** Applies the session's read-only default to a local transaction. The database does so only for real transactions. */
 export async function applyReadOnlyDefault(statements: Statements, transaction: LocalTransaction): Promise<void> {
   const { branch, readOnlyMayDiffer } = statements;
   const query = branch.dialect.selectReadOnlyDefault;
@@ -14,7 +14,7 @@ export async function applyReadOnlyDefault(statements: Statements, transaction: 
   if (query && readOnlyMayDiffer && isFirstStatement) transaction.mode.readOnly ??= (await branch.step(query)) === "1";
 }
 
-/** Throws the database's own error for a visible write. The commit of the transaction finds the hidden ones. */
+/** Rejects an explicit write with the database's usual error. Writes by stored functions are caught at the commit. */
 export function checkReadOnly(dialect: Dialect, transaction: LocalTransaction, statement: Statement): void {
   if (dialect.setReadOnly || !transaction.mode.readOnly || !statement.modifiesRows) return;
 

@@ -1,5 +1,5 @@
-// A local transaction of the application becomes a savepoint in the branch: its commit releases that, and its rollback
-// returns to it. Only one transaction at a time, the current one, has savepoints. overlap.ts decides which.
+// Maps local transactions to savepoints: a commit releases the savepoint, and a rollback returns to it. Only one local
+// transaction at a time, the "current" one, has savepoints in the database. overlap.ts decides which one that is.
 
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
@@ -12,17 +12,17 @@ import { countSubtransaction } from "./subtransactions.js";
 import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
 
-/** The savepoints of one request in one branch. Its methods need the request's turn. */
+/** Manages the savepoints of one request in one branch. Call its methods only inside `Turns.inTurn`. */
 export class Savepoints {
   readonly branch: Branch;
   readonly settings: Settings;
-  /** A transaction that had only read with locks was rolled back, which has released them. */
+  /** Whether a transaction that had only locked rows was rolled back, which released those locks. */
   releasedLocks = false;
-  /** Is called when no transaction is current any more. */
+  /** Called when the current transaction ends or is suspended. */
   onVacate?: () => void;
 
   #current?: LocalTransaction;
-  /** The scopes of the current transaction that have a savepoint. Each is named after its index. */
+  /** The current transaction's scopes that have a savepoint. The one at index N is named concordat_N. */
   #savepoints: Scope[] = [];
   /** The transactions that have run a statement and have not ended. */
   readonly #started = new Set<LocalTransaction>();
@@ -49,7 +49,7 @@ export class Savepoints {
     return this.#current;
   }
 
-  /** Records a statement of a transaction, unless it would see what it must not. */
+  /** Records the start of a statement. Throws if it would see another transaction's settings or break its isolation. */
   start(transaction: LocalTransaction): void {
     this.settings.check(transaction);
 
@@ -63,7 +63,7 @@ export class Savepoints {
     this.#started.add(transaction);
   }
 
-  /** Makes the transaction of a scope the current one, and runs its statement. No other may be current. */
+  /** Makes the scope's transaction current, and runs the statement in it. No other transaction may be current. */
   async run<T>(scope: Scope, statement: Statement, query: () => Promise<T>): Promise<T> {
     const { branch, statements } = this;
     const { dialect } = branch;
@@ -98,7 +98,7 @@ export class Savepoints {
 
       // The database has discarded the scope's work. Rolling back now lets other transactions use the connection.
       if (dialect.errorAborts && isFromDatabase(error)) {
-        await this.#undo(scope).catch(() => {}); // the branch is then lost
+        await this.#undo(scope).catch(() => {}); // an error here has already marked the branch as lost
         if (sharesSavepoint && !this.#doomed) await this.#checkUndoneReads(error);
       }
       throw error;
@@ -112,7 +112,10 @@ export class Savepoints {
     }
   }
 
-  /** The rollback after a failed read has also undone the earlier reads in its savepoint, which seem committed. */
+  /**
+   * Fails the run if rolling back a shared savepoint may have undone a hidden write by an earlier read, which the
+   * application believes is committed.
+   */
   async #checkUndoneReads(cause: unknown): Promise<void> {
     if (!(await this.#sharedReads?.hasWritten())) return;
 
@@ -129,7 +132,7 @@ export class Savepoints {
       this.branch.defer(`SAVEPOINT concordat_${this.#savepoints.length}`);
       this.#savepoints.push(scope);
 
-      // A session's read-only default applies when a transaction begins, and so not to a savepoint.
+      // The database applies the session's read-only default only to real transactions, so apply it here.
       const { applyReadOnlyDefault } = this.branch.dialect;
       const followsDefault = !scope.parent && scope.transaction.mode.readOnly === undefined;
       if (applyReadOnlyDefault && followsDefault && this.statements.readOnlyMayDiffer) {
@@ -140,12 +143,12 @@ export class Savepoints {
   }
 
   #releaseSavepoints(from: number): void {
-    // If savepoints do not nest, the next one with that name replaces it.
+    // If savepoints do not nest, no RELEASE is needed, because reusing the name replaces the savepoint.
     if (this.branch.dialect.nestsSavepoints) this.branch.defer(`RELEASE SAVEPOINT concordat_${from}`);
     this.#savepoints.length = from;
   }
 
-  /** Asks the database if necessary, because a statement that looks like a read may have written. */
+  /** Reports whether the transaction has written. This may query the database, because a SELECT can write too. */
   async hasWritten(transaction: LocalTransaction): Promise<boolean> {
     if (transaction !== this.#current) return false;
 
@@ -155,14 +158,14 @@ export class Savepoints {
     return transaction.written;
   }
 
-  /** Releases the savepoints of the current transaction, unless its rollback would need them. */
+  /** Releases the current transaction's savepoints and returns true, unless a rollback would still need them. */
   async suspend(transaction: LocalTransaction): Promise<boolean> {
     const hasNestedSettings = transaction.savedSettings && this.#savepoints.length > 1;
     if (transaction.changedSession || hasNestedSettings || (await this.hasWritten(transaction))) return false;
 
     transaction.suspendedSettings = await this.#routines?.suspendSettings();
     if (transaction.suspendedSettings && this.#savepoints.length > 1) {
-      // A function has changed a setting, perhaps in a savepoint whose rollback must undo that.
+      // A function changed a setting, possibly inside a nested savepoint whose rollback would have to undo it.
       transaction.savedSettings = true;
       this.settings.resume(transaction);
       return false;
@@ -181,7 +184,7 @@ export class Savepoints {
     this.onVacate?.();
   }
 
-  /** Notes that a read runs inside the savepoints of the current transaction, and so sees its writes. */
+  /** Records that another transaction is reading inside the current one's savepoints, where it can see its writes. */
   noteReader(): void {
     for (const scope of this.#savepoints) scope.seenByReader ||= scope.transaction.written;
   }
@@ -190,7 +193,7 @@ export class Savepoints {
     return this.turns.failures.fail("rollback-only", overlapMessage(problem));
   }
 
-  /** The whole branch will be rolled back, and its connection may accept no statement. */
+  /** Whether the whole branch will be rolled back, in which case its connection may no longer accept statements. */
   get #doomed(): boolean {
     return Boolean(this.branch.lost || this.turns.failures.failure) || this.branch.state !== "running";
   }
@@ -222,7 +225,8 @@ export class Savepoints {
 
   async #checkCommit(transaction: LocalTransaction): Promise<void> {
     const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);
-    const mustNotWrite = transaction.mode.readOnly && !this.branch.dialect.setReadOnly; // or the database enforces that
+    // If the dialect has read-only savepoints, the database has already enforced this.
+    const mustNotWrite = transaction.mode.readOnly && !this.branch.dialect.setReadOnly;
     const matters = transaction.stale || mustNotWrite || earlierReaders.length > 0;
     if (!matters || !(await this.hasWritten(transaction))) return;
 

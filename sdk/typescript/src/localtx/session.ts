@@ -10,18 +10,18 @@ import { Statement } from "./sqltext/sqltext.js";
 import { LocalTransaction, overlapMessage, Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
 
-/** A statement as a driver passes it on. */
+/** An application statement, as received from a driver adapter. */
 export interface Query<T> {
   text: string;
-  /** Its parameters as they were given, and whether one that could not be copied has changed since. */
+  /** A copy of the parameters, and whether one that could not be copied has been modified since the call. */
   values: { readonly copy: unknown; readonly changed: boolean };
-  /** Sends it on the branch's connection. */
+  /** Sends the statement on the branch's connection. */
   send(): Promise<T>;
-  /** Returns the driver's result for a command such as BEGIN, which is not sent. */
+  /** Fabricates the driver's result for a command such as BEGIN, which is emulated instead of being sent. */
   reply(command: string): T;
 }
 
-/** What the sessions of one request share in one branch. */
+/** The state shared by all of a request's sessions in one branch. */
 export interface SharedConnection {
   readonly branch: Branch;
   readonly turns: Turns;
@@ -30,13 +30,16 @@ export interface SharedConnection {
   readonly sessions: Set<Session>;
 }
 
-/** A connection as the application sees it inside a run. It follows the transactions that the application sends. */
+/**
+ * A connection as the application sees it during a run. It intercepts BEGIN, COMMIT and similar statements, and keeps
+ * track of the resulting local transactions.
+ */
 export class Session {
   /** The innermost open transaction or savepoint. */
   scope?: Scope;
-  /** It has changed the state of the database session, such as the schema or the role. */
+  /** Whether this connection has changed the state of the database session, such as the schema or the role. */
   changedState = false;
-  /** Another connection has done that while this one was held, so this one would work with foreign state. */
+  /** Whether another connection changed that state while both were checked out, so this one would inherit it. */
   hasForeignState: boolean;
   tookSessionLock = false;
 
@@ -44,12 +47,12 @@ export class Session {
   #nextMode: Mode = {};
   /** The last savepoint that was not set, because its transaction had already failed. */
   #refusedSavepoint?: string;
-  /** An application may send several statements without awaiting each. */
+  /** Keeps statements in order, because an application may send several without awaiting each one. */
   readonly #order = new Mutex();
   readonly #dialect: Dialect;
   #released = false;
 
-  /** checkSender throws if the running code must not use this connection. */
+  /** `checkSender` throws if the running code is not allowed to use this connection. */
   constructor(
     private readonly shared: SharedConnection,
     private readonly checkSender: (session: Session) => void,
@@ -72,10 +75,10 @@ export class Session {
     const { known: inside, ancestors } = turns.ownership;
 
     const result = this.#order.run(async () => {
-      // The whole branch is rolled back anyway, and an error here would hide the cause.
+      // The whole branch will be rolled back anyway, and an error here would hide the original cause.
       if (control?.command === "ROLLBACK" && (this.#failures.failure || turns.ended)) return query.reply("ROLLBACK");
       turns.check();
-      this.shared.sessions.add(this); // the drivers allow statements after the release
+      this.shared.sessions.add(this); // drivers allow statements even after the connection is released
 
       if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
         if (control?.command === "SAVEPOINT") this.#refusedSavepoint = control.savepoint;
@@ -102,7 +105,8 @@ export class Session {
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement);
 
-    // Knex asks this before its first transaction, which must still be able to choose the isolation level.
+    // Knex sends this query before its first transaction. Do not begin the branch for it, so that the transaction can
+    // still choose the isolation level.
     if (statement.text === "select version();" && branch.state === "new") {
       return turns.inTurn(() => branch.interruptible(() => branch.send(send)));
     }
@@ -155,7 +159,10 @@ export class Session {
     this.#noteOverlap();
   }
 
-  /** A session gets a lock that it has already, so one connection would not wait for the other. */
+  /**
+   * Allows only one open connection to use session locks. The connections share a database session, and session locks
+   * are reentrant, so the locks would not exclude each other.
+   */
   #noteSessionLock(): void {
     if ([...this.shared.sessions].some((other) => other !== this && other.tookSessionLock)) {
       const message = overlapMessage("both take session locks, which would not exclude each other");
@@ -183,7 +190,7 @@ export class Session {
     return mode;
   }
 
-  /** Does what the database would do, and returns the command tag. */
+  /** Emulates a transaction control statement, and returns the command tag that the database would have returned. */
   async #control({ command, savepoint, mode }: Control, text: string): Promise<string> {
     const { scope } = this;
     this.shared.turns.progress++;
@@ -207,16 +214,18 @@ export class Session {
 
     const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
     if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
-      // Sequelize rolls back to a savepoint even if it could not set it. An outer savepoint can still recover from that.
+      // Sequelize rolls back to a savepoint even if setting it failed. Do not fail the run, because rolling back to an
+      // outer savepoint can still recover.
       throw unknownSavepointError(savepoint);
     }
     if (!target) {
-      // It may have been set inside a longer text. Then the application expects a rollback that we cannot follow.
+      // The savepoint may have been set in a multi-statement string, in which case we cannot emulate its rollback.
       const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
       throw this.#failures.fail("rollback-only", message);
     }
 
-    // PostgreSQL turns the COMMIT of a failed transaction into a rollback, without an error. The rest must not commit alone.
+    // PostgreSQL silently turns the COMMIT of a failed transaction into a rollback. The rest of the run must not commit
+    // without those writes.
     if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0) {
       this.#failures.forbidSuccess(
         "a local transaction has written, and has ignored a later error, so it was rolled back instead of committed; let that error " +
@@ -237,7 +246,7 @@ export class Session {
     return turns.inTurn(() => branch.interruptible(() => savepoints[how](scope)));
   }
 
-  /** Rolls back a transaction that the application has left open. It needs the request's turn. */
+  /** Rolls back a transaction that the application left open. Call this only inside `Turns.inTurn`. */
   async abandonTransaction(): Promise<void> {
     const { savepoints } = this.shared;
     const transaction = this.scope?.transaction;
@@ -253,13 +262,14 @@ export class Session {
     await savepoints.rollBack(transaction.root);
   }
 
-  /** With discard, the application expects an open transaction and the session's state to vanish. */
+  /** Releases the connection. With `discard`, the application expects its transaction and session state to be gone. */
   release(discard = false): void {
     const { branch, sessions, turns } = this.shared;
     if (this.#released) return;
     this.#released = true;
 
-    // The shared session cannot be closed yet. Its state stays foreign to later connections, and is kept from the pool.
+    // The shared database session cannot really be discarded yet. If this connection changed its state, keep it in
+    // `sessions`, so that later connections cannot inherit the state and the real connection is not reused.
     const leave = () => (discard && this.changedState) || sessions.delete(this);
     if (!this.scope && !turns.ended) leave();
 
@@ -270,6 +280,6 @@ export class Session {
       if (this.scope) await turns.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
       leave();
     });
-    turns.track(ended).catch(() => {}); // the branch is then lost, which fails the request
+    turns.track(ended).catch(() => {}); // an error marks the branch as lost, which fails the request
   }
 }

@@ -2,7 +2,7 @@ import type { Branch } from "../branch/branch.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";
 
-/** Keeps the settings of one request's local transactions apart. */
+/** Prevents database settings from leaking between the local transactions of one request. */
 export class Settings {
   /** A transaction that has changed a setting which the library cannot restore. */
   #withUnknownSetting?: LocalTransaction;
@@ -13,7 +13,7 @@ export class Settings {
     return this.branch.protocol.savepoints;
   }
 
-  /** Fails the run if a transaction would inherit such a setting. */
+  /** Fails the run if the transaction would inherit a setting that cannot be restored. */
   check(transaction: LocalTransaction): void {
     if (this.#withUnknownSetting && this.#withUnknownSetting !== transaction) {
       throw this.branch.scope.failures.fail(
@@ -24,7 +24,10 @@ export class Settings {
     }
   }
 
-  /** SET LOCAL outlives the release of a savepoint, so the next local transaction would inherit a tenant or a role. */
+  /**
+   * Saves the settings that a statement is about to change. SET LOCAL stays in effect after its savepoint is released,
+   * so the next local transaction would otherwise inherit a tenant or a role.
+   */
   async save(transaction: LocalTransaction, { localSettings, sessionSettings }: Statement): Promise<void> {
     transaction.savedSettings ||= localSettings.length > 0;
 
@@ -32,24 +35,24 @@ export class Settings {
     const cannotRestore = hasBothScopes || ![...localSettings, ...sessionSettings].every(isKnown);
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
 
-    // In a hold, even the settings of the session must end with their call.
+    // In a hold, even session-level settings must be undone when their call ends.
     const mustSave = localSettings.length > 0 || (this.branch.held && sessionSettings.length > 0);
     if (mustSave) await this.#routines?.saveSettings(localSettings.filter(isKnown), sessionSettings.filter(isKnown));
   }
 
-  /** Follows a statement that has succeeded, so that its settings for the session stay. */
+  /** Keeps the session-level settings that a successful statement has changed. */
   keep({ sessionSettings }: Statement): void {
     const known = sessionSettings.filter(isKnown);
     if (known.length > 0) this.#routines?.keepSettings(known);
   }
 
-  /** Gives a suspended transaction its own settings again. */
+  /** Reapplies the settings of a suspended transaction. */
   resume(transaction: LocalTransaction): void {
     if (transaction.suspendedSettings) this.#routines?.resumeSettings(transaction.suspendedSettings);
     transaction.suspendedSettings = undefined;
   }
 
-  /** Follows the rollback of a transaction, which has undone all its settings. */
+  /** Called when a transaction rolls back, which undoes all its settings. */
   forget(transaction: LocalTransaction): void {
     if (this.#withUnknownSetting === transaction) this.#withUnknownSetting = undefined;
   }

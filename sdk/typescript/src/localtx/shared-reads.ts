@@ -1,18 +1,19 @@
-// In PostgreSQL, every statement outside a local transaction needs a savepoint, because an error would otherwise abort
-// the branch. That costs a round trip. So consecutive plain reads share one savepoint, until the branch writes.
+// In PostgreSQL, every autocommit statement needs a savepoint, because an error would otherwise abort the branch. Each
+// savepoint costs a round trip, so consecutive plain reads share one until the branch first writes.
 //
-// A view can hide a write in a plain read, which the rollback after a later read's error would undo. While the branch
-// has written nothing else, the database can tell whether that has happened.
+// Sharing carries a risk: a plain read can still write, for example through a view. If a later read fails, rolling back
+// the shared savepoint undoes that write too. The database can detect this, but only while the branch has made no other
+// writes.
 
 import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { Statements } from "./statement.js";
 
-/** The savepoint of the latest plain reads of one request. */
+/** Tracks the savepoint shared by a request's most recent plain reads. */
 export class SharedReads {
   /** The number of plain reads that have used the open savepoint. */
   #reads = 0;
-  /** Takes back the end of that savepoint, and returns true, unless another statement has followed it. */
+  /** Cancels the queued release of the savepoint. Returns false if another statement has followed it. */
   #reopen?: () => boolean;
   #hasFailed = false;
 
@@ -26,12 +27,15 @@ export class SharedReads {
     return this.#reads > 0;
   }
 
-  /** Whether it runs in a savepoint that an earlier read has used. */
+  /** Whether the current statement runs in a savepoint that an earlier read has used. */
   get isShared(): boolean {
     return this.#reads > 1;
   }
 
-  /** Precedes each statement that gets a savepoint, and reports whether it can use that of the previous one. */
+  /**
+   * Called before each statement that needs a savepoint. Returns whether the previous read's savepoint is reused.
+   * `isAlone` means that the statement is outside a local transaction.
+   */
   async join(statement: Statement, isAlone: boolean): Promise<boolean> {
     const { statements } = this;
     const mayShare = isAlone && statement.isPlainRead;
@@ -39,7 +43,8 @@ export class SharedReads {
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // A local transaction is the remedy for a read that writes, so later reads must not assume that it has not.
+    // Users are told to move a read that writes into a local transaction, so assume that any such transaction may
+    // write.
     if (!isAlone) statements.noteMayHaveWritten();
 
     if (mayShare && statements.writes !== "some" && reopen?.()) {
@@ -54,12 +59,12 @@ export class SharedReads {
     return false;
   }
 
-  /** After an error of the driver, such as its own timeout, the statement may still be running. No read follows it here. */
+  /** Stops sharing the savepoint. After a driver error such as a timeout, the statement may still be running. */
   noteFailure(): void {
     this.#hasFailed = true;
   }
 
-  /** Follows a plain read that has not been rolled back. The savepoint ends before the next statement, unless that joins. */
+  /** Queues the savepoint's release after a plain read that was not rolled back. The next `join` may cancel it. */
   leave(): void {
     const reopen = this.#deferEnd();
     if (!this.#hasFailed) this.#reopen = reopen;
@@ -72,7 +77,7 @@ export class SharedReads {
     );
   }
 
-  /** Asks whether anything has written in the branch, also in a savepoint that was rolled back. */
+  /** Asks the database whether the branch has written, including in savepoints that were rolled back. */
   async hasWritten(): Promise<boolean> {
     const hasWritten = await this.database.branchHasWritten();
     this.statements.writes = hasWritten ? "some" : "none";

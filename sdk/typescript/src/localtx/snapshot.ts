@@ -2,7 +2,7 @@ import type { Branch } from "../branch/branch.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";
 
-/** Keeps a local transaction from getting the snapshot of an earlier one unnoticed, over all calls of a branch. */
+/** Prevents a local transaction from silently inheriting an earlier one's snapshot, across all calls on a branch. */
 export class Snapshot {
   /** The transaction whose statement may have fixed the snapshot. */
   #firstReader?: LocalTransaction;
@@ -10,8 +10,11 @@ export class Snapshot {
   constructor(private readonly branch: Branch) {}
 
   /**
-   * At REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But a transaction that locks a row and
-   * then reads relies on a snapshot from after that lock. Nothing shows whether it does, so the application must declare a level.
+   * Fails the run if the transaction would read from an older transaction's snapshot.
+   *
+   * At REPEATABLE READ, the first non-locking read fixes the snapshot for the whole branch. However, a transaction that
+   * locks a row and then reads expects a snapshot taken after the lock. The library cannot tell whether the code relies
+   * on that, so the application must declare an isolation level.
    */
   async check(statement: Statement, transaction: LocalTransaction): Promise<void> {
     const { branch } = this;

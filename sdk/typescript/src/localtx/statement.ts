@@ -3,21 +3,21 @@ import { conflictOf, isRefusedCommit } from "../branch/sql-error.js";
 import { Snapshot } from "./snapshot.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 
-/** Sends the application's statements in one branch, and remembers what they have done, over all its calls. */
+/** Sends the application's statements on one branch, and tracks their effects across all calls. */
 export class Statements {
   readonly snapshot: Snapshot;
   /**
-   * What they have written. It is unknown after any but a successful plain read outside a local transaction, and after a
-   * call of a hold that has written or was rolled back.
+   * Whether the branch has written. "none" becomes "unknown" after anything other than a successful plain read outside
+   * a local transaction, and after a call in a hold writes or is rolled back.
    */
   writes: "none" | "unknown" | "some" = "none";
-  /** The local transactions and single statements that have looked like a write. */
+  /** The number of local transactions and autocommit statements that appeared to write. */
   subtransactions = 0;
   /** The session's read-only default may have changed since the branch began. */
   readOnlyMayDiffer = false;
-  /** One has changed the session in a way that the end of its call cannot undo. */
+  /** A statement has changed the session in a way that cannot be undone at the end of its call. */
   irreversibleChange = false;
-  /** Precedes each visible write, and may refuse it. */
+  /** Called before each statement that looks like a write. It may throw to reject the statement. */
   admitWrite?: () => void;
 
   constructor(readonly branch: Branch) {
@@ -28,7 +28,7 @@ export class Statements {
     if (this.writes === "none") this.writes = "unknown";
   }
 
-  /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
+  /** Sends an application statement. Conflicts are recorded here, before an ORM can wrap or swallow the error. */
   async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
     const { traits, localSettings, sessionSettings } = statement;
     const { branch } = this;

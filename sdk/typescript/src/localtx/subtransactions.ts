@@ -1,9 +1,10 @@
-// Each savepoint that writes is a subtransaction, and the database caches only some for each transaction.
+// In PostgreSQL, each savepoint that writes is a subtransaction. The server caches only 64 of them per transaction, and
+// exceeding that slows down other sessions.
 
 import type { Statements } from "./statement.js";
 import type { LocalTransaction } from "./transaction.js";
 
-/** Counts a local transaction at its first write, and reports whether that has filled the cache. */
+/** Counts a local transaction on its first write. Returns true if it is the one that fills the cache. */
 export function countSubtransaction(statements: Statements, transaction: LocalTransaction): boolean {
   if (transaction.isSubtransaction) return false;
 

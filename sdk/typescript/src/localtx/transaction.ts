@@ -1,30 +1,30 @@
 import type { Mode } from "./sqltext/control.js";
 
-/** A transaction of the application inside a branch. A statement outside BEGIN and COMMIT is one of its own. */
+/** A transaction that the application began inside a branch, or a single statement in autocommit mode. */
 export class LocalTransaction {
-  /** The number of its statements that may have changed rows, have succeeded, and are not rolled back. */
+  /** The number of successful statements that may have changed rows and have not been rolled back. */
   keptWrites = 0;
   readonly root: Scope = new Scope(this);
-  /** It is known to have written or locked. Otherwise only the database can tell. */
+  /** Whether the transaction is known to have written or locked rows. If false, the database must be asked. */
   written = false;
-  /** It has been counted among the subtransactions of the branch. */
+  /** Whether the transaction has been counted as one of the branch's subtransactions. */
   isSubtransaction = false;
-  /** All its statements that looked like writes were locking reads. It is undefined if there were none. */
+  /** Whether every statement that looked like a write was only a locking read. Undefined if there were none. */
   onlyLocked?: boolean;
-  /** In MariaDB and MySQL, the write counters before its statements. */
+  /** In MariaDB and MySQL, the write counters from before the transaction's statements. */
   counters?: string;
-  /** When its first and its latest statement ran, counted in statements of the branch. */
+  /** The sequence numbers, within the branch, of the transaction's first and latest statements. */
   firstStatement = 0;
   lastStatement = 0;
   /** Another transaction has committed a write since this one first read. */
   stale = false;
-  /** Another connection of the request was used while it was open. */
+  /** The request used another connection while this transaction was open. */
   overlapped = false;
-  /** It has changed the session's state, which its rollback would undo in PostgreSQL. */
+  /** The transaction changed session state, which its rollback must undo in PostgreSQL. */
   changedSession = false;
-  /** One of its statements has named a setting for the transaction, as SET LOCAL does. */
+  /** The transaction changed a transaction-level setting, for example with SET LOCAL. */
   savedSettings = false;
-  /** Its own values of the local settings, while it is suspended. */
+  /** The transaction's local settings, saved while it is suspended. */
   suspendedSettings?: string;
 
   constructor(
@@ -35,14 +35,14 @@ export class LocalTransaction {
 
 /** A local transaction or one of its savepoints: the unit that the application can roll back. */
 export class Scope {
-  /** The scopes around this one, from the outermost, and then itself. */
+  /** The enclosing scopes, outermost first, followed by this scope. */
   readonly path: Scope[];
-  /** The writes of its transaction that a rollback of this scope keeps. */
+  /** The transaction's `keptWrites` when this scope began. A rollback restores that value. */
   readonly earlierWrites: number;
   /** A statement has failed, so PostgreSQL would accept only a rollback. */
   failed = false;
   rolledBack = false;
-  /** Another local transaction may have read its uncommitted writes. */
+  /** Another local transaction may have read this scope's uncommitted writes. */
   seenByReader = false;
 
   constructor(
@@ -54,7 +54,10 @@ export class Scope {
     this.earlierWrites = transaction.keptWrites;
   }
 
-  /** The application has taken back what it did here. A read-only transaction may end in ROLLBACK without meaning so. */
+  /**
+   * Whether the application rolled back this scope or an enclosing one. Read-only transactions are exempt, because they
+   * often end with ROLLBACK even when they succeed.
+   */
   get undone(): boolean {
     return !this.transaction.mode.readOnly && this.path.some((scope) => scope.rolledBack);
   }

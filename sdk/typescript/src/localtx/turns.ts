@@ -7,7 +7,10 @@ import type { Failures } from "../wire/failures.js";
 import { Ownership } from "./ownership.js";
 import type { Scope } from "./transaction.js";
 
-/** The work of one request on all its connections: whose turn it is, what is in progress, and whether more may begin. */
+/**
+ * Coordinates one request's work across all its connections. Database operations take turns through `inTurn`, and this
+ * class tracks what is in progress and whether new work may start.
+ */
 export class Turns {
   readonly ownership = new Ownership();
   /** For each branch, the connections that the application holds. */
@@ -15,18 +18,18 @@ export class Turns {
   /** The request accepts no more statements or calls. */
   ended = false;
   wasUsedTooLate = false;
-  /** One of its branches has filled the database's cache of subtransactions. */
+  /** One of the request's branches has filled the database's subtransaction cache. */
   hasManySubtransactions = false;
   /** The number of calls in progress. */
   calls = 0;
-  /** Grows whenever a statement or a call ends. */
+  /** A counter that increases whenever a statement or a call completes. The scheduler uses it to detect idleness. */
   progress = 0;
 
   readonly #turn = new Mutex();
-  /** The application's database operations that have begun and not ended. */
+  /** The application's database operations that are still in progress. */
   readonly #operations = new Set<Promise<unknown>>();
 
-  /** The id is that of the transaction. The signal aborts when the request times out or is cancelled. */
+  /** `id` is the transaction id. `signal` aborts when the request times out or is cancelled. */
   constructor(
     private readonly id: string,
     readonly signal: AbortSignal,
@@ -47,7 +50,7 @@ export class Turns {
     return scopes;
   }
 
-  /** Throws unless work that has begun may go on. */
+  /** Throws if the run has failed or the request has ended. */
   check(): void {
     this.failures.refuseLaterWork();
     if (this.ended) throw this.tooLate();
@@ -60,7 +63,7 @@ export class Turns {
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 
-  /** Calls work when all earlier work on the request's connections has ended. */
+  /** Runs `work` with exclusive access to the request's connections, after all previously queued work. */
   inTurn<T>(work: () => Promise<T>): Promise<T> {
     return this.#turn.run(() => withoutContext(work));
   }
@@ -72,8 +75,9 @@ export class Turns {
   }
 
   /**
-   * Waits for operations that the application has not awaited, such as the insert of an audit row. They belong to the
-   * request like any other. An ORM needs several ticks to get from one statement to the next.
+   * Waits for operations that the application started but did not await, such as inserting an audit row. They are part
+   * of the request too. It also waits one event loop iteration after each, because an ORM needs several ticks to issue
+   * its next statement.
    */
   async drain(signal = this.signal): Promise<void> {
     do {

@@ -9,12 +9,14 @@ import type { Request } from "./request.js";
 import { checkConfirmation, forbidSuccessAfter } from "./serializable.js";
 
 /**
- * Makes a call in the active transaction, and returns the last response. If that has a status of 400 or more, or `send`
- * rejects, the call leaves nothing and the run may continue. If the run must fail, it rejects with a ConcordatError.
+ * Makes a call in the active transaction, and returns the final response after any redirects. If its status is 400 or
+ * higher, or if `send` rejects, the call's writes are discarded and the run may continue. If the run must fail, the
+ * promise rejects with a ConcordatError.
  *
- * Without a transaction, and in test mode, it returns undefined and does not call describe: make an ordinary request then.
+ * Outside a transaction and in test mode, this returns undefined without calling `describe`. The adapter should then
+ * send an ordinary request.
  *
- * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ * @experimental The adapter API is unstable, and may change in a minor release.
  */
 export function makeCall<T>(describe: () => OutgoingCall<T>): Promise<T> | undefined {
   const request = current();
@@ -24,22 +26,23 @@ export function makeCall<T>(describe: () => OutgoingCall<T>): Promise<T> | undef
 }
 
 /**
- * Tells the library that the application has wrapped an HTTP client. An adapter calls it when it wraps one, because a
- * service that has wrapped neither a pool nor a client fails the requests that should write.
+ * Tells the library that the application has wrapped an HTTP client. Call this from your adapter. If a service has
+ * wrapped neither a pool nor a client, the library assumes that it is misconfigured, and fails transactional requests
+ * that are expected to write.
  *
- * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ * @experimental The adapter API is unstable, and may change in a minor release.
  */
 export function registerClient(): void {
   application.hasWrapped = true;
 }
 
-/** A call with its redirects. What they return counts only in the end, because a later one may still fail. */
+/** A call, including its redirects. Receipts and tickets are kept only at the end, since a later hop may still fail. */
 class Call<T> {
   readonly #receipts: string[] = [];
   readonly #tickets: Tickets = new Map();
   readonly #holds: RemoteHold[] = [];
   #wrote = false;
-  /** The target and status of a response whose receipts or tickets have not been kept yet. */
+  /** For error messages: the target and status of a response whose receipts or tickets have not been kept yet. */
   #pendingSource?: string;
 
   constructor(
@@ -52,7 +55,7 @@ class Call<T> {
     request.checkOpen();
     const scopes = request.turns.openScopes;
 
-    // The end of the run interrupts the call, but not the reading of its body afterwards.
+    // Aborting the request interrupts the call, but must not interrupt reading the body after the call has returned.
     const interrupted = new AbortController();
     const interrupt = () => interrupted.abort(request.signal.reason);
     const signal = call.signal ? AbortSignal.any([call.signal, interrupted.signal]) : interrupted.signal;
@@ -62,7 +65,7 @@ class Call<T> {
     let response: CallResponse<T> | undefined;
     request.turns.calls++;
     try {
-      // In a holding run, each call needs the tickets of the one before.
+      // With holds, calls are sent one at a time, because each needs the tickets from the previous one.
       if (request.sender.tickets) unlock = await request.callQueue.lock(signal);
 
       response = await this.#sendAll({
@@ -73,7 +76,7 @@ class Call<T> {
         signal,
       });
 
-      // Reads stay held even after a failure: in "GET gives 404, so POST", the write depends on them.
+      // Keep read-only holds even after an error status. A caller may create a resource because a GET returned 404.
       if (response.status < 400 || !this.#wrote) this.#keep();
       if (response.status < 400 && this.#wrote) request.effects.noteRemoteWrite(scopes, response);
 
@@ -181,7 +184,7 @@ class Call<T> {
     const onlyRedirects = !receipts && [301, 307, 308].includes(response.status);
     if (onlyRedirects || (failed && !receipts?.readOnly)) return;
 
-    // Only a prepare may say `done`, and only a service itself may replace its `busy`.
+    // Only the response to a prepare may contain `done`, and only a service itself may replace its `busy` ticket.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsFit = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);
@@ -200,13 +203,13 @@ class Call<T> {
     if (this.request.serializable && listed.length + tickets.length > 0)
       this.#pendingSource ??= exchange.describe(response);
 
-    // The service's own ticket comes first. It ends any further new holds itself.
+    // The service lists its own ticket first. Any other new holds are downstream of it, and it ends those itself.
     const [own] = tickets;
     if (own && !sent?.has(own[0])) this.#holds.push(new RemoteHold(this.call, target, own));
   }
 }
 
-/** Returns the request that follows a redirect, as the Fetch standard says. */
+/** Returns the request with which to follow a redirect, according to the Fetch standard. */
 function redirectOf(target: Target, response: CallResponse<unknown>): Target | undefined {
   const { status } = response;
   const location = [301, 302, 303, 307, 308].includes(status) && response.header("location");

@@ -1,4 +1,4 @@
-// The callbacks of afterCommit and afterRollback.
+// Stores and runs the callbacks registered with afterCommit and afterRollback.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";
@@ -12,30 +12,30 @@ export type Ending = "commit" | "rollback";
 export interface Callback {
   run(): unknown;
   after: Ending;
-  /** A local transaction or savepoint around it was rolled back, which no later commit changes. */
+  /** An enclosing local transaction or savepoint rolled back, so treat the outcome as a rollback. */
   undone?: boolean;
 }
 
 export interface ScopedCallback extends Callback {
-  /** The local transactions and savepoints that were open when it was registered. */
+  /** The local transactions and savepoints that were open when the callback was registered. */
   scopes: Scope[];
-  /** The transactions that it is known to be inside. The others may belong to concurrent tasks. */
+  /** The transactions that definitely enclosed the registration. Other open ones may belong to concurrent tasks. */
   inside: readonly LocalTransaction[];
 }
 
-/** One promise for each request of a service whose callbacks have neither run nor been dropped. */
+/** One promise for each service request whose callbacks are still waiting or running. */
 export const pendingCallbacks = processWide("pendingCallbacks", new Set<Promise<void>>());
 
 const ordinaryTransactions = processWide("ordinaryTransactions", new AsyncLocalStorage<OrdinaryTransaction>());
 
-/** Returns the callbacks without those of afterCommit whose local transaction or savepoint was rolled back. */
+/** Filters out the afterCommit callbacks whose local transaction or savepoint was rolled back. */
 export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): ScopedCallback[] {
   return callbacks.filter((callback) => {
     const { scopes, inside } = callback;
     const undone = scopes.filter((scope) => scope.undone).map((scope) => scope.transaction);
     if (undone.length === 0) return true;
 
-    // Dropping the callback of another task would lose, say, the mail for work that commits.
+    // If the callback might belong to a concurrent task, dropping it could lose, say, an email for work that commits.
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(
@@ -48,7 +48,7 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
   });
 }
 
-/** Runs those that fit the ending, in order. It never rejects. */
+/** Runs the callbacks that match the outcome, in registration order. Never rejects. */
 export async function runCallbacks(callbacks: Callback[], ending: Ending, owner: string): Promise<void> {
   for (const { run, after, undone } of callbacks) {
     if (after !== (undone ? "rollback" : ending)) continue;
@@ -61,16 +61,16 @@ export async function runCallbacks(callbacks: Callback[], ending: Ending, owner:
   }
 }
 
-/** Makes `waitForCallbacks` wait for callbacks that no code of the application awaits. */
+/** Registers callbacks that run in the background, so that `waitForCallbacks` waits for them. */
 export function trackCallbacks(running: Promise<void>): void {
   pendingCallbacks.add(running);
   void running.finally(() => pendingCallbacks.delete(running));
 }
 
-/** A transaction or savepoint of an ORM outside any run. The callbacks inside its function wait for its end. */
+/** An ORM transaction or savepoint outside any run. Callbacks registered inside it are deferred until it ends. */
 export class OrdinaryTransaction {
   readonly callbacks: Callback[] = [];
-  /** The transaction around a savepoint. */
+  /** For a savepoint, the enclosing transaction. */
   private readonly parent?: OrdinaryTransaction;
   private ended = false;
 
@@ -78,7 +78,7 @@ export class OrdinaryTransaction {
     if (isSavepoint) this.parent = OrdinaryTransaction.current();
   }
 
-  /** Returns the innermost one that the running code is inside. */
+  /** Returns the innermost open transaction that encloses the running code. */
   static current(): OrdinaryTransaction | undefined {
     let transaction = ordinaryTransactions.getStore();
     while (transaction?.ended) transaction = transaction.parent;
@@ -89,7 +89,7 @@ export class OrdinaryTransaction {
     return ordinaryTransactions.run(this, work);
   }
 
-  /** The ending is undefined after an error of the commit, which may have taken effect. */
+  /** Ends the transaction. `ending` is undefined if the commit threw, because it may still have taken effect. */
   async end(ending?: Ending): Promise<void> {
     this.ended = true;
     if (ending === "commit" && this.parent) this.parent.callbacks.push(...this.callbacks);
@@ -97,7 +97,10 @@ export class OrdinaryTransaction {
   }
 }
 
-/** Calls a method of an ORM that commits if the function among its arguments succeeds, and rolls back if that throws. */
+/**
+ * Calls an ORM's transaction method, and defers callbacks registered inside it until the transaction ends. The method
+ * must take a function among its arguments, commit if that function succeeds, and roll back if it throws.
+ */
 export function followTransaction<T>(
   begin: (...args: unknown[]) => Promise<T>,
   args: unknown[],

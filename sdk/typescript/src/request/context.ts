@@ -22,18 +22,19 @@ export function inTransaction(): boolean {
 }
 
 /**
- * Returns the id of the transaction that the running code is part of, in a caller or a service. Write it to your log, to
- * find the transaction that `concordat tx list` and the console show.
+ * Returns the id of the current transaction, in the caller or in a service, or undefined outside a transaction. Include
+ * it in your logs, so that you can find the transaction in `concordat tx list` and in the console.
  */
 export function currentId(): string | undefined {
   return current()?.id;
 }
 
 /**
- * Makes the whole run fail with `rollback-only`, whatever the handler answers or the function returns. Later statements
- * and calls are refused. Use it where a failure is neither an exception nor a status, as in GraphQL.
+ * Forces the whole transaction to fail with `rollback-only`, whatever the handler or transaction function returns.
+ * Subsequent statements and calls are rejected. Use this when a failure is reported neither by an exception nor by the
+ * HTTP status, as in GraphQL.
  *
- * @throws {ConcordatError} `no-transaction` unless `inTransaction()`, because nothing would be rolled back
+ * @throws {ConcordatError} `no-transaction` if `inTransaction()` is false
  */
 export function setRollbackOnly(): void {
   const request = current();
@@ -44,42 +45,49 @@ export function setRollbackOnly(): void {
     );
   }
 
-  // An error handler may call this because of a conflict, which must still be retried.
+  // Keep an earlier failure. An error handler may call this in response to a conflict, which must remain retryable.
   if (!request.failure) request.failures.fail("rollback-only", "the application has called setRollbackOnly()");
 }
 
 /**
- * Waits until the callbacks of all answered requests have run or are dropped: usually for milliseconds,
- * and at most until a minute after their runs' timeouts. Closing a wrapped pool does this too.
+ * Waits until the callbacks of all completed requests have run or been dropped. This usually takes milliseconds, and
+ * waits for an outcome until at most a minute after its run's timeout. Closing a wrapped pool waits in the same way.
  */
 export async function waitForCallbacks(): Promise<void> {
   while (pendingCallbacks.size > 0) await Promise.all(pendingCallbacks);
 }
 
 /**
- * Calls back once the run has committed, unless a local transaction or savepoint around this call rolls back. If the
- * callback may as well belong to a concurrent task, such a rollback fails the run instead.
+ * Registers a callback to run after the global commit, unless an enclosing local transaction or savepoint rolls back.
+ * If the library cannot tell whether the callback belongs to that local transaction or to a concurrent task, the
+ * rollback fails the run instead.
  *
- * Callbacks are best effort. They run outside the run, in order and at most once, and not at all if the outcome stays
- * unknown or the process dies; their errors become process warnings. Work that must not be lost belongs in a job queue
- * in the database: see docs/guides/job-queues.md. In a caller they run before `transaction` returns. A service must use
- * a wrapped pool, because it learns the outcome from its database.
+ * Callbacks run outside the transaction, in order and at most once, and their errors become process warnings. They are
+ * best effort: if the outcome remains unknown or the process dies, they never run. Put work that must not be lost in a
+ * job queue in the database; see docs/guides/job-queues.md.
  *
- * Outside a run, it follows the transaction of a wrapped TypeORM, Knex or Prisma in whose function it is called.
- * Anywhere else it calls back immediately, and returns the callback's promise. That includes the transactions of Drizzle
- * and of the drivers, so call it after those.
+ * In a caller, callbacks run before `transaction` returns. In a service, the request must use a wrapped pool, because
+ * the service learns the outcome from its database.
+ *
+ * Outside a Concordat transaction, the callback waits for the enclosing transaction of a wrapped TypeORM, Knex or
+ * Prisma instance. Anywhere else it runs immediately, and its result is returned. That includes transactions begun with
+ * Drizzle or directly on a driver, so call this function only after those have committed.
  */
 export function afterCommit(callback: () => unknown): Promise<unknown> {
   return Promise.resolve(addCallback(callback, "commit") ? undefined : callback());
 }
 
 /**
- * Calls back once the run or this request is known to be rolled back, to undo what the database cannot, such as an entry
- * in a cache. If a local transaction around this call rolls back, it also calls back after the run's commit. In all
- * else it is like `afterCommit`. Where that would call back immediately, this does nothing.
+ * Registers a callback to run once the run, or this request, has definitely been rolled back. Use it to undo effects
+ * outside the database, such as a cache entry.
  *
- * Call it before the work that it undoes, because it throws if the run has failed already. Each run that is retried has
- * its own callbacks, and those of a service may run while the retry is in progress.
+ * Register the callback before the work that it undoes, because this function throws if the run has already failed.
+ * Every retry registers its own callbacks, and a service's callbacks may run while the next retry is already in
+ * progress.
+ *
+ * If an enclosing local transaction rolls back but the run commits, the callback runs after that commit. Wherever
+ * `afterCommit` would run its callback immediately, this function does nothing. In all other respects, the two behave
+ * alike.
  */
 export function afterRollback(callback: () => unknown): void {
   addCallback(callback, "rollback");
@@ -100,13 +108,14 @@ function addCallback(callback: () => unknown, after: Ending): boolean {
 }
 
 /**
- * Declares that the handler neither reads nor changes what other calls of the run have written to its databases, as
- * with one call for each item of an order. Each call is then a branch of its own, instead of a `second-call`.
- * Such calls do not see each other's writes, wait for each other's locks, and can lose updates; the option `hold` of
- * the transaction has none of these risks.
+ * Declares that the handler neither reads nor modifies rows written by other calls in the same run, for example when
+ * there is one call per order item. Each call then gets its own branch, instead of failing with `second-call`.
  *
- * It throws after the request's first statement, and does nothing outside a run. In a serializable transaction, it
- * fails the run with `rollback-only`.
+ * Independent calls cannot see each other's writes, wait for each other's locks, and can lose updates. The
+ * transaction's `hold` option has none of these risks.
+ *
+ * Call this before the request's first statement; afterwards it throws. It does nothing outside a transaction, and
+ * fails a serializable transaction with `rollback-only`.
  */
 export function independent(): void {
   const request = current();
@@ -118,8 +127,10 @@ export function independent(): void {
 }
 
 /**
- * Adds a payload to the run. Only the function of `Client.transaction` may call it, once for each participant, not
- * for a database in which the run has a branch, and not in a serializable transaction.
+ * Adds a payload that the cluster sends to a participant as part of the transaction.
+ *
+ * Call this only from the function passed to `Client.transaction`, and at most once per participant. It cannot be used
+ * in a serializable transaction, or for a database in which the run already has a branch.
  */
 export function addBranch({ participant, payload }: Payload): void {
   const request = current();
@@ -136,7 +147,7 @@ export function addBranch({ participant, payload }: Payload): void {
   request.effects.noteRemoteWrite(request.turns.openScopes);
 }
 
-/** Throws if the running code must not send a statement on a connection that belongs to a request. */
+/** Throws unless the running code is allowed to use a connection that belongs to `request`. */
 export function checkSender(request: Request, session: Session): void {
   const sender = current();
   if (sender && sender !== request) {

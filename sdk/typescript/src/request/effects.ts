@@ -8,20 +8,20 @@ import type { Turns } from "../localtx/turns.js";
 import { outside, withoutContext } from "../support/storage.js";
 import { type Ending, runCallbacks, type ScopedCallback, trackCallbacks, withoutUndone } from "./callback.js";
 
-/** A call that has written, or a payload. */
+/** A write outside the request's own databases: a call that wrote, or a payload. */
 interface RemoteWrite {
-  /** The local transactions and savepoints that were open. */
+  /** The local transactions and savepoints that were open at the time. */
   scopes: Scope[];
   response?: CallResponse<unknown>;
 }
 
-/** What a request does outside its own databases, where the rollback of a local transaction does not reach. */
+/** Tracks a request's effects outside its own databases, which rolling back a local transaction cannot undo. */
 export class Effects {
   readonly payloads: Payload[] = [];
   callbacks: ScopedCallback[] = [];
   readonly #remoteWrites: RemoteWrite[] = [];
 
-  /** The id is that of the transaction. */
+  /** `id` is the transaction id. */
   constructor(
     private readonly id: string,
     private readonly turns: Turns,
@@ -31,7 +31,7 @@ export class Effects {
     return this.#remoteWrites.length > 0;
   }
 
-  /** Records a call that has written, or a payload. The rollback of one of these scopes could not undo it. */
+  /** Records a call that wrote, or a payload. If any of `scopes` later rolls back, the request cannot succeed. */
   noteRemoteWrite(scopes: Scope[], response?: CallResponse<unknown>): void {
     this.#remoteWrites.push({ scopes, response });
   }
@@ -55,13 +55,13 @@ export class Effects {
     }
   }
 
-  /** The callback will run as outside work, with the application's own context of this moment, such as its tenant. */
+  /** Registers a callback. It runs outside the transaction, but keeps the application's context, such as its tenant. */
   addCallback(callback: () => unknown, after: Ending, scopes = this.turns.openScopes): void {
     const run = AsyncResource.bind(() => outside(callback));
     this.callbacks.push({ run, after, scopes, inside: this.turns.ownership.known });
   }
 
-  /** Removes the callbacks, so that each runs at most once, and runs those that fit the ending. */
+  /** Runs the callbacks that match the outcome. All callbacks are removed, so that each runs at most once. */
   runCallbacks(ending: Ending): Promise<void> {
     return runCallbacks(this.callbacks.splice(0), ending, `transaction ${this.id}`);
   }

@@ -14,32 +14,35 @@ import type { Request } from "./request.js";
 import type { Route } from "./route.js";
 
 /**
- * One request to a service, with or without a transaction.
+ * An incoming request to a service, with or without a transaction.
  *
- * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ * @experimental The adapter API is unstable, and may change in a minor release.
  */
 export interface IncomingRequest {
   /** If this is set, send it and do not run the handler. */
   readonly reply?: Reply;
-  /** It has joined a transaction, so the response must wait for `finish`. */
+  /** Whether the request joined a transaction. If so, buffer the response until `finish` resolves. */
   readonly joined: boolean;
-  /** In a holding run: identifies this service in this process. */
+  /** If the request uses a hold, the id of this service instance in this process. */
   readonly holder?: string;
-  /** If it has joined, this aborts at the timeout and on `cancel`. */
+  /** If the request joined a transaction, a signal that aborts on timeout or when `cancel` is called. */
   readonly signal?: AbortSignal;
-  /** Set it before `finish` to the framework's object for the request's route, so that a warning is logged once for each. */
+  /** The framework's object for the matched route. Set it before `finish`, so that warnings are logged per route. */
   matched?: object;
-  /** Calls work in the request's transaction, or else as outside work. */
+  /** Runs `work` in the request's transaction, or as outside work if there is none. */
   run<T>(work: () => T): T;
-  /** Reports an exception of the handler. Its writes then cannot commit, even if an error handler answers 200. */
+  /**
+   * Reports that the handler threw. Its writes can then no longer commit, even if an error handler responds with 200.
+   */
   fail(): void;
   /** Rolls back, for example because the caller has disconnected. */
   cancel(reason: unknown): void;
   /**
-   * Prepares or holds the work if the status is below 400, and otherwise rolls it back. Call it once, before the first
-   * byte of the response; with `streaming` if the handler is still running. It never rejects.
+   * Prepares or holds the work if the status is below 400, and rolls it back otherwise. Call this exactly once, before
+   * sending the first byte of the response. Set `streaming` if the handler is still running. Never rejects.
    *
-   * @returns the headers to set in the response, and a replacement for it if it claims a success that cannot commit
+   * @returns the headers to add to the response, and a replacement response if the original reports success for work
+   * that cannot commit
    */
   finish(
     status: number,
@@ -47,13 +50,13 @@ export interface IncomingRequest {
   ): Promise<{ headers: Reply["headers"]; replacement?: Reply }>;
 }
 
-/** A request that has joined no transaction, and so has nothing to prepare or roll back. */
+/** A request outside any transaction, which has nothing to prepare or roll back. */
 export class OrdinaryRequest implements IncomingRequest {
   readonly joined = false;
 
   constructor(readonly reply?: Reply) {}
 
-  /** Strict pools allow outside work. This also replaces a context that the request has inherited from another. */
+  /** Marks the work as outside, which strict pools allow. This also replaces any context leaked by another request. */
   run<T>(work: () => T): T {
     return enter("outside", work);
   }
@@ -80,7 +83,7 @@ export class JoinedRequest implements IncomingRequest {
     private readonly span: Span,
     private readonly service?: Holder<ScopedCallback>,
   ) {
-    // A cancelled handler may never answer.
+    // End the span on abort, because a cancelled handler may never respond.
     request.signal.addEventListener("abort", () => span.end({ "concordat.id": request.id }, true));
   }
 
@@ -139,14 +142,17 @@ export class JoinedRequest implements IncomingRequest {
       );
     }
 
-    // A request that has failed gets no receipt, although in a serializable run even its reads would need one.
+    // A handler that threw gets no receipt, so in a serializable run its reads cannot be validated.
     if (this.#handlerFailed && request.serializable && !request.hold) return this.#endAfterFailure();
 
     if (!request.hold) return this.#prepare();
     return this.#keep({ readOnly: await request.endCall(), failed: false });
   }
 
-  /** A 404 is the result of a read too, on which the caller may base a write. So that read is held, or reported. */
+  /**
+   * Ends a request with an error status. The caller may base a write on the response, such as a 404, so the request's
+   * reads are either kept in the hold or reported.
+   */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
     await request.drainBriefly();
@@ -176,7 +182,7 @@ export class JoinedRequest implements IncomingRequest {
     return this.#headers({ ticket, readOnly });
   }
 
-  /** Serves end=prepare. */
+  /** Handles the request that prepares a hold (`end=prepare`). */
   prepareHold(hold: Hold<ScopedCallback> | undefined, ticket?: string): Promise<Reply> {
     const { request } = this;
 
@@ -188,7 +194,7 @@ export class JoinedRequest implements IncomingRequest {
         await request.endWork();
         return reply(200, "prepared", await this.#prepare(DONE));
       } catch (cause) {
-        // The application has seen its calls succeed, so the run cannot go on without them.
+        // The application saw its calls succeed, so the run must not commit without their work.
         if (request.signal.aborted) request.failures.failConflict("lost-hold", cause);
         if (!request.failure) request.failures.fail("rollback-only", "the hold could not be prepared", { cause });
         return this.reject(cause);
@@ -208,7 +214,7 @@ export class JoinedRequest implements IncomingRequest {
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
 
-    // Only now is the route known that the framework has matched.
+    // Warn here, because the framework's matched route is not known any earlier.
     if (this.request.turns.hasManySubtransactions) {
       const { method, path } = this.head;
       this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);
@@ -219,7 +225,7 @@ export class JoinedRequest implements IncomingRequest {
     this.span.end({ "concordat.id": this.request.id }, failed);
   }
 
-  /** A handler that has lost its context, or uses a pool that is not wrapped, looks as if it had done nothing. */
+  /** Flags a handler that appears to have done nothing. It may have lost its context, or used an unwrapped pool. */
   #checkDidWork(status: number): void {
     const { request, route, head } = this;
     const didWork = request.usedPool || request.exposed;
@@ -227,7 +233,7 @@ export class JoinedRequest implements IncomingRequest {
     if (didWork || onlyRedirects || !route.shouldWork(head.method)) return;
 
     if (application.hasWrapped) {
-      // The handler may be correct, as when a cache had the answer.
+      // Only warn, because this may be legitimate, for example after a cache hit.
       const message =
         `${head.method} ${head.path} has succeeded in transaction ${request.id} without a wrapped pool or a call. If it has written, ` +
         "that has committed outside the transaction: wrap the pool, and keep the context with AsyncResource.bind";
@@ -240,7 +246,7 @@ export class JoinedRequest implements IncomingRequest {
     }
   }
 
-  /** Without `kept`, the request leaves nothing, and so lists neither receipts nor tickets. */
+  /** Builds the response headers. `kept` is undefined after a rollback, so no receipts or tickets are listed. */
   #headers(kept?: { ticket?: string; readOnly?: boolean }): Reply["headers"] {
     const { request, service } = this;
     const own: Tickets = new Map(service && kept?.ticket ? [[service.name, kept.ticket]] : []);
@@ -260,7 +266,7 @@ export class JoinedRequest implements IncomingRequest {
     return transactionHeaders(signResponse(this.call, value));
   }
 
-  /** Reports whether the response covers all that the request has read: see serializable.ts. */
+  /** Reports whether all the request's reads will be validated. See serializable.ts. */
   #confirmsLevel(keepsWork: boolean): boolean {
     const { request } = this;
     if (!request.serializable || request.failure || request.sender.hasUnvalidatedReads) return false;

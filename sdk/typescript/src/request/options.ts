@@ -1,50 +1,52 @@
 import type { IsolationLevel } from "../branch/isolation.js";
 
-/** How the requests of a route take part. As options of the service, these apply to all its routes. */
+/** Options that control how a route participates in transactions. Set on the service, they apply to all routes. */
 export interface RouteOptions {
   /**
-   * Without this option, a request in a transaction is refused with status 403.
+   * How the route treats transactions. If this is unset, transactional requests are rejected with status 403.
    *
    * - `accept`: join the caller's transaction, if there is one.
-   * - `require`: also answer 400 to a request without one.
-   * - `ignore`: serve every request as if it had none. It is for a route that only handles a gateway's subrequests, such
-   *   as those of nginx's `auth_request`.
+   * - `require`: like `accept`, but reject requests without a transaction with status 400.
+   * - `ignore`: serve every request outside the transaction. This is intended for routes that only handle a gateway's
+   *   subrequests, such as nginx's `auth_request`.
    */
   incoming?: "accept" | "require" | "ignore";
   /**
-   * The isolation level in a caller's transaction. By default, the request's first statement fixes it.
+   * The isolation level to use in a caller's transaction. By default, the request's first statement determines it.
    *
-   * Only a route with "serializable" joins a serializable transaction. Ordinary requests keep their level, so in
-   * PostgreSQL, move every writer of the route's tables to SERIALIZABLE before you declare it.
+   * A route can join a serializable transaction only if it declares "serializable". The option does not affect requests
+   * outside a transaction. In PostgreSQL, you must therefore move all code that writes to the route's tables to
+   * SERIALIZABLE before you declare that level.
    */
   isolation?: IsolationLevel;
   /**
-   * Lets a request run beside other work of its transaction in the same database, as when two services share one. It is
-   * like calling `independent()` first in the handler, and has the same risks. The other work must declare it too.
-   * A serializable transaction that calls such a route fails with `rollback-only`.
+   * Allows a request to use a database that its transaction already uses, as when two services share one. This is
+   * equivalent to calling `independent()` at the start of the handler, and carries the same risks. The transaction's
+   * other work in that database must be declared independent too. A serializable transaction that calls an independent
+   * route fails with `rollback-only`.
    */
   independent?: boolean;
 }
 
 export interface ServiceOptions extends RouteOptions {
   /**
-   * The routes that take part, by pattern such as `"POST /bookings"` or `"/orders/*"`. The first that matches applies.
-   * A pattern has the whole path, with any prefix of a router. `*` also matches slashes. Case, and trailing or repeated
-   * slashes, do not count.
+   * The participating routes, keyed by patterns such as `"POST /bookings"` or `"/orders/*"`. The first match applies.
+   * Patterns must include the full path, with any router prefix, and `*` also matches slashes. Matching ignores case,
+   * trailing slashes and repeated slashes.
    */
   routes?: Record<string, RouteOptions>;
-  /** The keys shared with callers, each of at least 32 characters. The default is CONCORDAT_SIGNING_KEYS. */
+  /** The keys shared with callers, each at least 32 characters long. Defaults to CONCORDAT_SIGNING_KEYS. */
   signingKeys?: readonly string[];
-  /** The longest that a caller may keep this service's locks: 1 to 60000 ms, which is the default. */
+  /** The longest time for which a caller may hold locks in this service: 1 to 60000 ms. Defaults to 60000. */
   maxTimeout?: number;
   /**
-   * Lets a transaction with the option `hold` call this service several times. 1 to 64 of `[A-Za-z0-9._-]`: the same in
-   * all replicas, and different from the names of other services.
+   * The name that identifies this service in hold tickets. It is required for transactions that use the `hold` option.
+   * Use 1 to 64 characters from `[A-Za-z0-9._-]`. The name must be the same in all replicas, and unique among services.
    */
   serviceName?: string;
   /**
-   * How many connections of each pool may be held between calls. The default is three quarters of the pool's size, or 8
-   * if that has no limit. 0 turns holding off: the service then prepares after each call.
+   * The maximum number of connections per pool that may be held between calls. Defaults to three quarters of the pool's
+   * size, or 8 if the pool is unlimited. 0 disables holds, so that the service prepares after every call.
    */
   maxHolds?: number;
 }

@@ -26,7 +26,7 @@ import type { RunParameters } from "../wire/signing.js";
 import type { ScopedCallback } from "./callback.js";
 import { Effects } from "./effects.js";
 
-/** For how long a failed request lets statements finish before it interrupts them, in ms. */
+/** How long a failed request waits for running statements before interrupting them, in milliseconds. */
 const GRACE_PERIOD = 500;
 
 export interface RequestOptions extends RunParameters {
@@ -34,17 +34,22 @@ export interface RequestOptions extends RunParameters {
   role: "caller" | "service" | "test";
   holdMode: HoldMode;
   signingKey?: string;
-  /** A caller allows a one-phase commit. */
+  /** Whether the caller allows a one-phase commit. */
   allowsOnePhase?: boolean;
   isolation?: IsolationLevel;
   independent?: boolean;
 }
 
-/** The work of one handler, or of one run of the caller's function. It must be closed. */
+/**
+ * The work of one handler, or of one run of the caller's function: its branches, calls and callbacks.
+ *
+ * A successful request goes through `turns.drain`, `endWork`, and then `prepare` (or, in a hold, `endCall` and
+ * `keepInHold`). Every request must be closed, whether or not it succeeds.
+ */
 export class Request {
   readonly id: string;
   readonly run: string;
-  /** ID:RUN */
+  /** The run's full name, in the form ID:RUN. */
   readonly name: string;
   readonly role: RequestOptions["role"];
   readonly lockTimeout: number;
@@ -61,11 +66,11 @@ export class Request {
   readonly remoteHolds: RemoteHolds;
   readonly effects: Effects;
 
-  /** The hold of which it is a call. That owns its branches. */
+  /** The hold in which this request runs, if any. The hold then owns the request's branches. */
   hold?: Hold<ScopedCallback>;
   readonly callQueue = new Mutex();
 
-  /** The response has started. Statements that have begun may finish, but the pools give it no more connections. */
+  /** The response has started. Statements in progress may finish, but no more connections can be checked out. */
   responding = false;
   usedPool = false;
 
@@ -113,7 +118,7 @@ export class Request {
     return this.#deadline - performance.now();
   }
 
-  /** Why it cannot commit. */
+  /** The reason why the request cannot commit, if any. */
   get failure(): ConcordatError<FailureKind> | undefined {
     return this.failures.failure;
   }
@@ -122,21 +127,21 @@ export class Request {
     return this.turns.ended;
   }
 
-  /** It has made a call or tried to prepare, so the run may have prepared branches. */
+  /** Whether the request has made a call or attempted a prepare, so that the run may have prepared branches. */
   get exposed(): boolean {
     return this.sender.madeCall || this.#databaseBranches.some((branch) => branch.mayBePrepared);
   }
 
-  /** What has become of its one-phase commit, if it has sent one. */
+  /** The outcome of the one-phase commit, if one was attempted. */
   get onePhase(): OnePhase | undefined {
     return this.#databaseBranches[0]?.onePhase;
   }
 
-  /** What its branches know of it. None of that can change after its first use of a pool. */
+  /** The request as its branches see it. None of these options can change once the request has used a pool. */
   get scope(): BranchScope {
     const { name, lockTimeout, isolation, serializable, independent, signal, failures } = this;
 
-    // A serializable run cannot commit after any read that has ended, so it needs no report of them.
+    // A serializable run need not report protected reads, because it cannot commit if any read has ended early.
     const reportsReads = this.role === "service" && !serializable;
     return {
       run: name,
@@ -157,17 +162,17 @@ export class Request {
     return [...this.branches.values()].map(({ branch }) => branch);
   }
 
-  /** Work of the application may have failed only because it is in a transaction. */
+  /** Whether application work may have been rejected only because it ran in a transaction. */
   get hasRefusedWork(): boolean {
     return Boolean(this.failure) || this.signal.aborted || this.turns.wasUsedTooLate;
   }
 
-  /** Why one of its branches cannot go on. */
+  /** The error that made one of the request's branches unusable, if any. */
   get lostBranch(): Error | undefined {
     return this.#databaseBranches.find((branch) => branch.lost)?.lost;
   }
 
-  /** The receipts of its prepared branches. */
+  /** The receipts of the request's own prepared branches. */
   get ownReceipts(): string[] {
     return this.#databaseBranches.filter(({ state }) => state === "prepared").map(({ receipt }) => receipt);
   }
@@ -201,7 +206,7 @@ export class Request {
     }
   }
 
-  /** Returns the request's branch in a pool, and takes a connection if there is none. */
+  /** Returns the request's branch for a pool, acquiring a connection on first use. */
   async branch(pool: LimitedPool): Promise<LocalBranch> {
     this.checkOpen();
     this.usedPool = true;
@@ -224,17 +229,17 @@ export class Request {
     return new LocalBranch(new Statements(branch), this.turns);
   }
 
-  /** Like `turns.drain`, before a rollback, which must not keep its locks for a slow statement. */
+  /** Like `turns.drain`, but with a short time limit, so that a slow statement does not delay a rollback. */
   async drainBriefly(): Promise<void> {
     if (!this.failure) await within(GRACE_PERIOD, this.signal, (signal) => this.turns.drain(signal));
   }
 
-  /** Ends the work of a request that has succeeded, and throws unless that may commit. Call `turns.drain` first. */
+  /** Stops accepting work after a success, and throws if the work must not commit. Call `turns.drain` first. */
   async endWork(): Promise<void> {
     if (this.remaining <= 0) this.cancel(this.#timedOut());
     this.checkAlive();
 
-    // The receipts of such a call would come too late, and the run would commit without its work.
+    // An unfinished call's receipts would arrive too late, and the run would commit without its work.
     if (this.turns.calls > 0) {
       throw this.failures.fail("rollback-only", "a call is still in progress; await all calls before you return");
     }
@@ -254,19 +259,19 @@ export class Request {
     if (this.failures.veto) throw this.failures.fail("rollback-only", this.failures.veto);
   }
 
-  /** Makes the request a call of a hold, when its turn has come. The first call has no ticket. */
+  /** Waits for the hold to become free, and enters it at the state named by `ticket`. The first call has no ticket. */
   async enterHold(hold: Hold<ScopedCallback>, ticket?: string): Promise<void> {
     await hold.enter(this.#heldWork);
     this.hold = hold;
     if (ticket !== undefined) await hold.returnTo(ticket, this.#heldWork);
   }
 
-  /** Leaves the request's work in its hold, and returns the ticket for that. There is none if there is nothing to hold. */
+  /** Stores the request's work in its hold. Returns the new ticket, or undefined if there is nothing to hold. */
   keepInHold({ withCallbacks }: { withCallbacks: boolean }): string | undefined {
     return this.hold?.keep(this.#heldWork, withCallbacks ? this.effects.callbacks : []);
   }
 
-  /** Ends a hold, and makes all its work up to a ticket the request's own. */
+  /** Ends a hold, and takes ownership of all its work up to and including the ticket's step. */
   async takeOver(hold: Hold<ScopedCallback>, ticket?: string): Promise<void> {
     await this.enterHold(hold, ticket);
 
@@ -299,13 +304,13 @@ export class Request {
     return !hasWritten && this.effects.callbacks.length === 0 && !this.effects.hasRemoteWrites;
   }
 
-  /** Undoes all that a failed call of a hold would commit, so that it can be held like one that only read. */
+  /** Undoes the writes of a failed call in a hold, so that it can be held as a read-only call. */
   async rollBackCall(): Promise<void> {
     this.checkAlive();
     this.#stopWork();
     await this.#eachHeld((held) => held.rollBackCall());
 
-    // The latest ticket of a service stands for all its earlier steps, so reads cannot be passed on without the writes.
+    // A ticket covers all of a service's earlier steps, so downstream reads cannot be kept without the writes.
     if (this.effects.hasRemoteWrites) {
       this.sender.hasUnvalidatedReads = true;
       this.sender.receipts.clear();
@@ -318,8 +323,10 @@ export class Request {
   }
 
   /**
-   * Prepares the holds that it began, and then its own branches. Call `endWork` first.
-   * If a one-phase commit applies, it does that instead. It then throws only if nothing has committed: see `onePhase`.
+   * Prepares the downstream holds, and then the request's own branches. Call `endWork` first.
+   *
+   * If the run qualifies for a one-phase commit, this commits instead. It then throws only if nothing was committed,
+   * and otherwise leaves the outcome in `onePhase`.
    */
   async prepare(): Promise<void> {
     await this.remoteHolds.prepare();
@@ -335,15 +342,16 @@ export class Request {
       inOnePhase ? commitOnePhase(branch, hasChangedState) : prepare(branch, branch === this.#watched, hasChangedState);
     await this.#each(end, this.remaining);
 
-    if (this.onePhase) return; // it may have committed, so nothing fails the run any more
+    if (this.onePhase) return; // the branch may have committed, so it is too late to fail the run
     if (this.failure) throw this.failure;
 
     this.sender.checkProtectedReads(this.ownReceipts);
   }
 
   /**
-   * One branch of the caller is all that the run can have changed (L16). Even a failed call may have left another.
-   * Only a prepared branch can be validated, so a serializable run never does.
+   * Whether one-phase commit is allowed, and the run cannot have changed anything but one branch (L16). Any call rules
+   * that out, because even a failed call may have left a branch. Serializable runs are excluded, because only a
+   * prepared branch can be validated.
    */
   get #mayCommitInOnePhase(): boolean {
     const hasRemoteWork = this.sender.madeCall || this.effects.payloads.length > 0;
@@ -351,8 +359,8 @@ export class Request {
   }
 
   /**
-   * The branch from which a service learns the outcome for its callbacks. It is prepared even if it only read, which a
-   * read replica would refuse. So a writer is preferred.
+   * The branch whose outcome a service polls in order to run its callbacks. A branch that wrote is preferred, because a
+   * watched branch is always prepared, which is impossible on a read replica.
    */
   get #watched(): Branch | undefined {
     if (this.role !== "service" || this.effects.callbacks.length === 0) return undefined;
@@ -361,7 +369,7 @@ export class Request {
     return branches.find((branch) => branch.writeStatements > 0) ?? branches[0];
   }
 
-  /** A cancellation rolls the branches back, after which they would look like ones that only read. */
+  /** Throws if the request failed or was cancelled. Rolled-back branches could otherwise pass for read-only ones. */
   checkAlive(): void {
     if (this.failure) throw this.failure;
     this.signal.throwIfAborted();
@@ -374,13 +382,16 @@ export class Request {
     if (!(this.role === "test" && this.ended)) void this.close();
   }
 
-  /** Rolls back what is neither prepared nor held, and returns the connections. `commit` still works, on other ones. */
+  /**
+   * Rolls back everything that is neither prepared nor held, and releases the connections. `commit` can still be called
+   * afterwards, and acquires new connections.
+   */
   async close(): Promise<void> {
     this.#stopWork();
     const { hold } = this;
 
     if (hold) {
-      // Only once, because the branches may then be serving the next call.
+      // Leave the hold only once, because its branches may be serving the next call afterwards.
       this.#leftHold ??= this.turns.inTurn(() => hold.leave(this.#heldWork));
       await this.#leftHold;
     } else {
@@ -388,7 +399,7 @@ export class Request {
     }
   }
 
-  /** Rolls back all branches of a caller. If that fails for a prepared one, the agent does it. */
+  /** Rolls back all of a caller's branches. If that fails for a prepared branch, the agent rolls it back later. */
   async rollBack(): Promise<void> {
     this.#stopWork();
     const rollBack = ({ branch }: LocalBranch) =>
@@ -420,14 +431,17 @@ export class Request {
     return this.turns.inTurn(() => stepAll(this.#heldWork.branches, step, 0));
   }
 
-  /** Runs the callbacks of a service in the background, when its watched branch is settled. */
+  /** Runs a service's callbacks in the background, once the watched branch has been settled. */
   watchForOutcome(): void {
     const watched = this.#watched;
     if (watched) this.effects.runCallbacksAfter(watched);
   }
 }
 
-/** Runs a step that no cancellation interrupts in all branches at once. It closes a connection that hangs. */
+/**
+ * Runs `step` on all branches concurrently, waits for all of them, and then throws the first error. Cancellation does
+ * not interrupt the steps, but a connection that hangs is closed.
+ */
 async function stepAll<T extends { branch: Branch }>(all: T[], step: (one: T) => Promise<void>, timeout: number) {
   const steps = all.map((one) => one.branch.limit(timeout, () => step(one)));
   for (const result of await Promise.allSettled(steps)) if (result.status === "rejected") throw result.reason;

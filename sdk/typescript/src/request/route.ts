@@ -1,15 +1,15 @@
-// Finds the options of a request. That happens before the application's router runs, because the options must also apply
-// to the statements of its middleware.
+// Looks up the options for an incoming request. This happens before the application's router runs, because the options
+// must also apply to statements made by the application's middleware.
 
 import { checkIsolation } from "../branch/isolation.js";
 import type { RouteOptions, ServiceOptions } from "./options.js";
 
-/** A route of the configuration. */
+/** The validated options of one configured route. */
 export class Route {
   readonly incoming: RouteOptions["incoming"];
   readonly isolation: RouteOptions["isolation"];
   readonly independent: boolean;
-  /** The topics and methods of the warnings that were logged, by what the framework's router has matched. */
+  /** The warnings already logged, as "TOPIC METHOD", keyed by the framework's route object. */
   readonly #warned = new WeakMap<object, Set<string>>();
 
   constructor({ incoming, isolation, independent = false }: RouteOptions) {
@@ -50,7 +50,7 @@ export class Routes {
 
     for (const [pattern, options] of Object.entries(service.routes ?? {})) {
       const [, method, path] = /^(?:([A-Z]+) )?(\/.*)$/.exec(pattern) ?? [];
-      const hasPlaceholder = /\/[:{]/.test(pattern); // it would never match
+      const hasPlaceholder = /\/[:{]/.test(pattern); // a router placeholder such as :id would never match
       if (!path || hasPlaceholder) {
         throw new TypeError(`the route "${pattern}" is not a pattern such as "/orders/*" or "POST /bookings"`);
       }
@@ -77,7 +77,7 @@ export class Routes {
     if (this.#named.length === 0) return this.#default;
 
     const normal = normalize(path);
-    const methods = [undefined, method, method === "HEAD" ? "GET" : method]; // routers give HEAD to a GET handler
+    const methods = [undefined, method, method === "HEAD" ? "GET" : method]; // routers send HEAD to GET handlers
     const found = this.#named.find(
       ({ method, parts }) => methods.includes(method) && (matches(parts, normal) || matches(parts, `${normal}/`)),
     );
@@ -85,12 +85,15 @@ export class Routes {
   }
 }
 
-/** Some routers resolve these and others do not, so "/orders/../login" may lead to a route that takes no part. */
+/**
+ * Reports whether the path contains a "." or ".." segment. Only some routers resolve these, so "/orders/../login" could
+ * reach a route that does not participate in transactions.
+ */
 export function hasDotSegment(path: string): boolean {
   return path.split(/[/\\]|%2f|%5c/i).some((segment) => /^(\.|%2e){1,2}$/i.test(segment));
 }
 
-/** Routers tolerate other spellings of a path, which must not evade a route's options. */
+/** Canonicalizes a path. Routers accept variant spellings, which could otherwise bypass a route's options. */
 function normalize(path: string): string {
   return `/${decode(path).toLowerCase().split("/").filter(Boolean).join("/")}`;
 }
@@ -99,11 +102,14 @@ function decode(path: string): string {
   try {
     return decodeURI(path);
   } catch {
-    return path; // the router rejects it
+    return path; // the router will reject the malformed path
   }
 }
 
-/** parts is the text around a pattern's wildcards. A regular expression could be made to backtrack by a long path. */
+/**
+ * Matches a path against a pattern that has been split at its wildcards. A regular expression is avoided, because a
+ * long path could cause excessive backtracking.
+ */
 function matches([first = "", ...rest]: string[], path: string): boolean {
   const last = rest.pop();
   if (last === undefined) return path === first;

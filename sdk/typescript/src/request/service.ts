@@ -26,15 +26,15 @@ import { hasDotSegment, type Route, Routes } from "./route.js";
 import { whyNotSerializable } from "./serializable.js";
 import { RequestFromTest } from "./test-mode.js";
 
-/** What the library needs to know of an incoming request. */
+/** The parts of an incoming request that the library needs. */
 export interface RequestHead {
-  /** In upper case, as the caller has sent it. */
+  /** The HTTP method that the caller sent, in upper case. */
   method: string;
-  /** The method that the router sees, if a middleware may have overridden it. It chooses the route. */
+  /** The method that the router sees, if middleware may have overridden it. This one selects the route. */
   effectiveMethod?: string;
-  /** The whole path of the URL, without the query. */
+  /** The URL's full path, without the query string. */
   path: string;
-  /** Returns a header by its name in lower case. Join repeated headers with a comma. */
+  /** Returns a header, given its lowercase name. Join repeated headers with commas. */
   header(name: string): string | null | undefined;
 }
 
@@ -51,9 +51,10 @@ interface Verified {
 }
 
 /**
- * Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster.
+ * The framework-independent core of a middleware, which lets incoming requests join their callers' transactions. Each
+ * adapter creates one. A Service never contacts the cluster.
  *
- * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ * @experimental The adapter API is unstable, and may change in a minor release.
  */
 export class Service {
   readonly #routes: Routes;
@@ -62,7 +63,7 @@ export class Service {
   readonly #mayHold: boolean;
   readonly #holder?: Holder<ScopedCallback>;
 
-  /** @throws {TypeError | RangeError} for an invalid option or key, or if a route takes part and there is no key */
+  /** @throws {TypeError | RangeError} if an option or key is invalid, or if a participating route has no signing key */
   constructor(options: ServiceOptions = {}) {
     const { serviceName, maxHolds } = options;
     if (maxHolds !== undefined && !(Number.isInteger(maxHolds) && maxHolds >= 0)) {
@@ -87,11 +88,12 @@ export class Service {
   }
 
   /**
-   * Begins a request. Call it for every request, also an OPTIONS request or one without a transaction, and await the
-   * result. That is a promise only in a holding run, whose calls are served one at a time.
+   * Decides how to handle a request. Call this for every request, including OPTIONS requests and those without a
+   * transaction, and await the result. The result is a promise only if the run uses holds, whose calls are served one
+   * at a time.
    *
-   * Then remove `TRANSACTION_HEADER` from the request. If a handler passed it on with the other headers, the next service
-   * would prepare work that nobody commits.
+   * Afterwards, remove `TRANSACTION_HEADER` from the request. If a handler forwarded it along with the other headers,
+   * the next service would prepare work that is never committed.
    */
   receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
     const route = this.#routeOf(head);
@@ -99,7 +101,7 @@ export class Service {
     if (!verified) return withoutTransaction(head, route);
     if ("refusal" in verified) return answered(refusal(verified.refusal));
 
-    // The route of an OPTIONS request is not the one that has begun the hold, so it need not take part.
+    // Check this before the route's options: OPTIONS must be able to end a hold that began on a POST-only route.
     const withoutHandler = this.#answerItself(verified);
     if (withoutHandler) return withoutHandler.then(answered);
 
@@ -112,8 +114,9 @@ export class Service {
   }
 
   /**
-   * Returns the reply to a request that ends a hold of this service or belongs to another replica, and undefined for all
-   * others. `receive` does that too; use this if it runs after CORS or authentication, which would answer first.
+   * Returns the reply to a request that ends one of this service's holds or belongs to another replica, and undefined
+   * for any other request. `receive` handles these requests too. Call this method earlier if `receive` runs after CORS
+   * or authentication middleware, which would respond to them first.
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
@@ -125,7 +128,7 @@ export class Service {
     return this.#routes.find(head.effectiveMethod ?? head.method, head.path);
   }
 
-  /** Returns undefined for an ordinary request. */
+  /** Verifies the transaction header. Returns undefined if there is none, or if the route ignores it. */
   #verify(head: RequestHead, route: Route): Verified | { refusal: string } | undefined {
     const header = head.header(TRANSACTION_HEADER);
     if (header === undefined || header === null) return undefined;
@@ -148,7 +151,7 @@ export class Service {
     if (!parameters.tickets) return "not asked";
     if (!this.#mayHold) return "turned off";
 
-    // The hold is waiting for this request, so the request must not wait for the hold.
+    // A busy hold is itself waiting for this request, so waiting for the hold would deadlock.
     return ticket === BUSY ? "call-back" : "holding";
   }
 
@@ -167,7 +170,7 @@ export class Service {
     return parameters.end && this.#end(verified);
   }
 
-  /** Ends a hold. The signature is the authorization, and no code of the application runs. */
+  /** Prepares or drops a hold. The signature authorizes the request, and no application handler runs. */
   async #end(verified: Verified): Promise<Reply> {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
@@ -255,7 +258,8 @@ function joinTest(run: Request, head: RequestHead, route: Route): IncomingReques
 }
 
 function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
-  // A middleware further out has joined this request and hidden its header. The handler would commit alone.
+  // An outer middleware has already joined this request and hidden its header. Treating the request as ordinary would
+  // let the handler commit outside the transaction.
   const outer = current();
   if (outer?.role === "service" && !outer.ended) {
     return answered(reply(500, outer.failures.fail("rollback-only", INSTALLED_TWICE).message));
@@ -263,7 +267,7 @@ function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
 
   if (outer?.role === "test" && !outer.ended && route.incoming !== "ignore") return joinTest(outer, head, route);
 
-  // In test mode no call has the header, so such a route could not be tested.
+  // Test mode waives "require", because calls carry no header there, and the route could otherwise not be tested.
   if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
   return answered(reply(400, "this route requires a transaction; call it with the header Concordat-Transaction"));
 }

@@ -2,7 +2,7 @@ import { enter } from "../support/storage.js";
 import type { IncomingRequest } from "./incoming.js";
 import type { Request } from "./request.js";
 
-/** A request that a test client makes inside a run in test mode. Its handler works in that run itself (L13). */
+/** A request made by a test client in test mode. Its handler runs directly inside the test's run (L13). */
 export class RequestFromTest implements IncomingRequest {
   readonly joined = true;
   readonly #changesBefore: number;

@@ -1,10 +1,11 @@
-// npm may install several copies of this library in one process, for example one below a generated API client. If each
-// had its own state, the work of one would escape the transactions of another. So the state belongs to the process.
+// npm may install several copies of this library, for example one nested under a generated API client. If each copy had
+// its own state, work done through one would escape the transactions of another. All copies in a process therefore
+// share their state through `globalThis`.
 
-/** The version in package.json. Copies use each other's internal objects, so their versions must be equal. */
+/** The version in package.json. All copies must have the same version, because they share internal objects. */
 export const VERSION = "0.1.0";
 
-/** Returns the value that all copies of the library have under a name. The first one to ask provides it. */
+/** Returns the value that all copies of the library share under `name`. The first caller supplies it as `initial`. */
 export function processWide<T>(name: string, initial: T): T {
   const key = Symbol.for(`concordat.${name}`);
   const globals = globalThis as { [key]?: T };

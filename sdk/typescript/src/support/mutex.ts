@@ -1,6 +1,6 @@
 import { race } from "./time.js";
 
-/** Runs asynchronous functions one at a time, in the order of their arrival. */
+/** Runs asynchronous functions one at a time, in first-in, first-out order. */
 export class Mutex {
   #last: Promise<unknown> = Promise.resolve();
 
@@ -10,7 +10,7 @@ export class Mutex {
     return result;
   }
 
-  /** Waits for the lock, and returns the function that unlocks it. It rejects if the signal aborts first. */
+  /** Acquires the lock, and returns a function that releases it. Rejects if the signal aborts first. */
   async lock(signal: AbortSignal): Promise<() => void> {
     const locked = new Promise<() => void>((grant) => this.run(() => new Promise<void>(grant)));
     try {

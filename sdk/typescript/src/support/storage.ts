@@ -1,19 +1,22 @@
-// The context in which a request travels through promises, timers and callbacks.
+// The async context that carries the current request across promises, timers and callbacks.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { processWide } from "./globals.js";
 
-/** A request, outside work, or neither. */
+/** The current request, "outside" for work that is explicitly outside a transaction, or undefined for neither. */
 type Store = object | "outside" | undefined;
 
 export const storage = processWide("storage", new AsyncLocalStorage<Store>());
 
 export const enter = <T>(store: Store, work: () => T): T => storage.run(store, work);
 
-/** A socket keeps the context in which it was opened, and gives it to every later callback. So open it in here. */
+/**
+ * Runs `work` with an empty context. Use this to open sockets: a socket captures the context in which it was opened,
+ * and would leak it into every later callback.
+ */
 export const withoutContext = <T>(work: () => T): T => storage.run(undefined, work);
 
-/** Returns a function that calls back in the present context, whoever calls it. */
+/** Binds a callback to the current context, no matter where it is called from. */
 export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...args: A) => R {
   const store = storage.getStore();
   return function (this: unknown, ...args) {
@@ -22,17 +25,21 @@ export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...a
 }
 
 /**
- * Runs work that takes no part in the run: its statements commit by themselves on another connection, also on a strict
- * pool, and its calls have no header.
+ * Runs `work` outside the current transaction. Its statements commit on their own, on another connection, even if the
+ * pool is strict. Its calls carry no transaction header.
  *
- * The work cannot see the request's rows before the commit. Start a background job that needs them from `afterCommit`,
- * or from a job queue in the database. Only the queue survives a crash.
+ * The work cannot see the transaction's uncommitted writes. If a background job needs those rows, start it from
+ * `afterCommit` or use a job queue in the database. Only the job queue survives a crash.
  */
 export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
-  return storage.run("outside", async () => await work()); // the query of an ORM starts only when it is awaited
+  // Await inside the context, because ORM queries are lazy and start only when awaited.
+  return storage.run("outside", async () => await work());
 }
 
-/** Reports whether this code runs in `outside`, or in a request without a transaction. Its calls get no header. */
+/**
+ * Reports whether the running code is inside `outside()`, or is handling a request without a transaction. Calls made by
+ * such code must not carry a transaction header.
+ */
 export function isOutside(): boolean {
   return storage.getStore() === "outside";
 }

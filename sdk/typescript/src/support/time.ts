@@ -1,6 +1,6 @@
 import { setTimeout as delay } from "node:timers/promises";
 
-/** Waits for ms, and returns false if the signal aborts first. */
+/** Resolves to true after `ms` milliseconds, or to false if the signal aborts first. */
 export function sleep(ms: number, signal: AbortSignal): Promise<boolean> {
   return delay(ms, true, { signal }).catch(() => false);
 }
@@ -15,7 +15,7 @@ export function race<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   });
 }
 
-/** Calls work with a signal that aborts after ms, or with the parent. */
+/** Calls `work` with a signal that aborts after `ms` milliseconds, or when `parent` aborts. */
 export function within<T>(
   ms: number,
   parent: AbortSignal | undefined,
@@ -26,7 +26,10 @@ export function within<T>(
   return withAlarm(ms, expire, parent, work);
 }
 
-/** Calls work with a signal that aborts with the parent. If work takes longer than ms, alarm gets its controller. */
+/**
+ * Calls `work` with a signal that aborts when `parent` does. If the work is still running after `ms` milliseconds,
+ * `alarm` is called with the signal's controller.
+ */
 export async function withAlarm<T>(
   ms: number,
   alarm: (controller: AbortController) => void,
@@ -46,7 +49,7 @@ export async function withAlarm<T>(
   }
 }
 
-/** Checks an option. */
+/** Validates a duration option, which must be between 1 and `most` milliseconds. */
 export function duration(name: string, ms: number, most: number): number {
   if (!(ms >= 1 && ms <= most)) throw new RangeError(`${name} must be 1 to ${most} ms, got ${ms}`);
   return ms;

@@ -1,28 +1,28 @@
-// The calls of a request, for the report of a rollback (L14) and the advice after a second call (L3).
+// Records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors (L3).
 
 import type { Receipts } from "./response.js";
 import { INDEPENDENT, ONLY_HOLD, REPEATED, REPEATED_OR_SHARED, SAME_DATABASE } from "./second-call.js";
 
-/** One request to a service. Times are by `performance.now()`. */
+/** One request to a service. Timestamps come from `performance.now()`. */
 export interface LoggedCall {
   readonly host: string;
   readonly begun: number;
   ended?: number;
-  /** 0 without a response. */
+  /** The HTTP status, or 0 if no response has arrived. */
   status: number;
   receipts?: Receipts;
 }
 
-/** What the log cannot know about its request. */
+/** Facts about the sending request that the log does not record. */
 interface OwnWork {
   inCaller: boolean;
   askedToHold: boolean;
   usedPool: boolean;
 }
 
-/** No outcome depends on it. */
+/** The outgoing calls of one request. The log is purely diagnostic, and never affects a transaction's outcome. */
 export class CallLog {
-  /** In the order in which they began. */
+  /** Ordered by start time. */
   readonly calls: LoggedCall[] = [];
 
   begin(host: string): LoggedCall {
@@ -31,13 +31,13 @@ export class CallLog {
     return call;
   }
 
-  /** Returns the remedy if the call has failed as a second call, and the log shows why. */
+  /** Returns advice if the call failed with `second-call` and the log reveals the cause. */
   adviceAfterSecondCall(second: LoggedCall, own: OwnWork): string | undefined {
     const [, kind, participant = ""] = second.receipts?.words ?? [];
     if (kind !== "second-call") return undefined;
     const others = this.calls.filter((call) => call !== second);
 
-    // Only the service knows why it has not used a hold.
+    // If a hold was requested, only the service knows why it did not use one.
     const first = others.find((call) => hasUsed(call, participant));
     if (first) return own.askedToHold ? undefined : adviceForPair(first.receipts, second.receipts);
 
@@ -48,21 +48,21 @@ export class CallLog {
     return own.usedPool || others.some(mayHideBranch) ? REPEATED_OR_SHARED : REPEATED;
   }
 
-  /** Returns the remedy for a read and a write in two database transactions. */
+  /** Returns advice for a protected read and a write that ran in separate database transactions. */
   adviceAfterProtectedRead(participant: string): string {
     const headers = this.calls.filter((call) => hasUsed(call, participant)).map(({ receipts }) => receipts);
-    if (headers.length < 2) return SAME_DATABASE; // the request itself has read or written
+    if (headers.length < 2) return SAME_DATABASE; // this request did the read or the write itself
     return adviceForPair(headers[0], headers.at(-1));
   }
 }
 
-/** Reports whether a call has returned a receipt or a protected read of the participant. */
+/** Reports whether a call's response listed a receipt or a protected read for the participant. */
 function hasUsed({ receipts }: LoggedCall, participant: string): boolean {
   if (!receipts) return false;
   return receipts.words.some((word) => word.startsWith(`${participant}=`)) || receipts.reads.includes(participant);
 }
 
-/** Reports whether the service may have done work of which the sender has heard nothing. */
+/** Reports whether the response was lost, so that the service may have done work without the sender's knowledge. */
 function lostResponse({ ended, receipts, status }: LoggedCall): boolean {
   return ended !== undefined && !receipts && [0, 502, 503, 504].includes(status);
 }
@@ -72,7 +72,11 @@ function mayHideBranch({ receipts }: LoggedCall): boolean {
   return !receipts?.leaf || receipts.tickets.size > 0;
 }
 
-/** Two names prove a shared database only for leaves. Others may have called one third service, which can hold. */
+/**
+ * Returns advice for two calls that used the same database. Different names prove that two services share the database
+ * only if neither made calls of its own. Otherwise both may have called the same third service, in which case a hold
+ * solves the problem.
+ */
 function adviceForPair(first?: Receipts, second?: Receipts): string {
   if (first?.leaf && second?.leaf && first.service !== second.service) {
     return `the services ${first.service} and ${second.service} use the same database, and a hold cannot join them: ${INDEPENDENT}`;

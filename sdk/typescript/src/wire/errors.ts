@@ -1,26 +1,30 @@
 /**
- * What went wrong. Except after `already-committed` and `unknown-outcome`, the run is rolled back. After
- * `missing-receipt` and `rollback-only`, work that took no part in it may have been committed alone.
+ * The category of a {@link ConcordatError}. The run is rolled back for every kind except `already-committed` and
+ * `unknown-outcome`. After `missing-receipt` or `rollback-only`, work that bypassed the transaction may have committed
+ * separately.
  *
- * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster has
- *   refused, as after a database's failover. No retry is left.
- * - `second-call`: an earlier call of the run has used that database. For one service, give the transaction the option
- *   `hold`. For two, or a service and the caller, declare both independent.
- * - `missing-receipt`: a call succeeded without receipts, so the service may have committed its work alone.
- * - `rollback-only`: something else forbids the commit. The message says what.
- * - `timeout`: the run took longer than its timeout.
- * - `aborted`: the cluster has logged ABORT, for example because a participant rejected its payload.
- * - `already-committed`: another call has committed the chosen id.
- * - `unknown-outcome`: the transaction commits or rolls back completely, and `Client.get` tells which. With a
- *   `reason` that starts with HEURISTIC it may be done in part, and an operator must check the data. With the
- *   reason ONE_PHASE, the answer to a one-phase commit was lost: the cluster has no record, so only the data tell.
- * - `no-transaction`: the work needs a run, and has none or one that has ended.
- * - `cluster`: the cluster has refused the call, or could not be reached.
+ * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster refused,
+ *   for example after a database failover. No retries are left.
+ * - `second-call`: the run has already used that database in a separate database transaction. If both calls go to one
+ *   service, set the transaction's `hold` option. If two services, or a service and the caller, share the database, let
+ *   one of them do the work, or declare both independent if they share no rows.
+ * - `missing-receipt`: a call succeeded without returning receipts, so the service may have committed its work outside
+ *   the transaction.
+ * - `rollback-only`: the transaction is not allowed to commit for some other reason, which the message gives.
+ * - `timeout`: the run exceeded its timeout.
+ * - `aborted`: the cluster decided to abort, for example because a participant rejected its payload.
+ * - `already-committed`: a transaction with the same id (the idempotency key) has already committed.
+ * - `unknown-outcome`: the transaction still commits or rolls back atomically, and `Client.get` returns the outcome.
+ *   There are two exceptions. If `reason` starts with HEURISTIC, the transaction may have committed only in part, and
+ *   an operator must check the data. If `reason` is ONE_PHASE, the response to a one-phase commit was lost; the cluster
+ *   has no record of it, so check the data.
+ * - `no-transaction`: the operation requires a transaction, but none is active or the request has already ended.
+ * - `cluster`: the cluster rejected the request, or could not be reached.
  */
 export type ErrorKind =
   FailureKind | "timeout" | "aborted" | "already-committed" | "unknown-outcome" | "no-transaction" | "cluster";
 
-/** Why a run cannot commit. A later kind takes precedence over an earlier one. */
+/** The reasons why a run cannot commit, from lowest to highest precedence. */
 export const FAILURES = ["conflict", "second-call", "missing-receipt", "rollback-only"] as const;
 export type FailureKind = (typeof FAILURES)[number];
 
@@ -32,9 +36,9 @@ export interface Details {
 }
 
 /**
- * An error of this library. An ORM may wrap it, but `Client.transaction` throws it unwrapped.
+ * An error thrown by this library. An ORM may wrap it, but `Client.transaction` always throws it unwrapped.
  *
- * The cause and remedy of each message are in
+ * For the cause of each error message and how to fix it, see
  * https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
  */
 export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
@@ -44,10 +48,10 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   readonly id?: string;
   /** The cluster's code for an abort, such as CONDITION, or for an error, such as PERMISSION_DENIED. */
   readonly reason?: string;
-  /** The participant that caused an abort or the cluster's refusal, or got a second call. */
+  /** The participant that caused an abort or a refusal by the cluster, or that received a second call. */
   readonly participant?: string;
 
-  /** `instanceof` also recognizes the errors of another copy of this library. */
+  /** Makes `instanceof` recognize errors created by another copy of this library. */
   static override [Symbol.hasInstance](value: unknown): boolean {
     return value instanceof Error && value.name === "ConcordatError";
   }
@@ -65,7 +69,7 @@ export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message || String((error as NodeJS.ErrnoException).code) : String(error);
 }
 
-/** Ends every error that a background job can get. */
+/** Appended to every error message that a background job can receive. */
 export const JOB_ADVICE =
   "For a background job, use afterCommit() or a job queue in the database, because the request's rows are not visible before the commit; " +
   "only the queue survives a crash (see docs/guides/job-queues.md). Use outside() only for work that needs none of those rows and may commit alone";

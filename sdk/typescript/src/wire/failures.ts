@@ -1,7 +1,7 @@
 import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
 import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 
-/** The failures that a retry may cure, by their word in the header Concordat-Receipts. `other` has no word there. */
+/** Messages for the retryable failures, keyed by their name in the Concordat-Receipts header. `other` is never sent. */
 export const CONFLICTS = {
   "lock-timeout": "a branch waited longer than its lock timeout",
   deadlock: "a branch had a deadlock",
@@ -13,17 +13,20 @@ export type ConflictKind = keyof typeof CONFLICTS;
 
 export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
 
-/** Collects the failures of one request. All parts that work for the request share it, so none needs to know the request. */
+/**
+ * Collects the failures of one request. The lower layers share this object, so that they can fail the run without
+ * depending on the request itself.
+ */
 export class Failures {
-  /** The one that takes precedence. */
+  /** The failure with the highest precedence so far. */
   failure?: ConcordatError<FailureKind>;
-  /** Its first conflict, or a lock timeout if it had one. */
+  /** The kind of the first conflict, except that a lock timeout always replaces it. */
   conflict?: ConflictKind;
-  /** Where it has failed, if that was in a database. */
+  /** The participant in which the failure occurred, if it came from a database. */
   participant?: string;
-  /** A database or service could not take part. That is no failure of the run: only the report depends on it. */
+  /** Whether a database or service was unavailable. This only affects the report, and does not fail the run. */
   unavailable = false;
-  /** The first reason of `forbidSuccess`. */
+  /** The first reason passed to `forbidSuccess`. */
   veto?: string;
   #ofNestedFunction?: ConcordatError;
 
@@ -32,7 +35,7 @@ export class Failures {
     readonly holdMode: HoldMode,
   ) {}
 
-  /** Records a failure unless the request has one that takes precedence, and returns it. */
+  /** Creates and returns a failure. It is recorded unless one of equal or higher precedence already exists. */
   fail(kind: FailureKind, message: string, details: Details = {}): ConcordatError {
     const text = details.cause ? `${message}: ${messageOf(details.cause)}` : message;
     const failure = new ConcordatError(kind, text, { ...details, id: this.id });
@@ -50,21 +53,24 @@ export class Failures {
     return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
   }
 
-  /** Forbids the commit, because the outer function may catch the error and return. */
+  /** Marks the run as rollback-only, because the outer function might catch the error and return normally. */
   failNestedFunction(cause: unknown): void {
     if (this.failure) return;
     this.#ofNestedFunction = this.fail("rollback-only", "the function of a nested transaction failed", { cause });
   }
 
-  /** Returns the failure that takes precedence over the error that has ended a run. A nested function's adds nothing. */
+  /**
+   * Returns the failure to throw in place of the error that ended the run, if any. If the only failure is that a nested
+   * function threw, the application's own error is kept.
+   */
   overriding(error: unknown): ConcordatError<FailureKind> | undefined {
     const isOwnError = this.failure === this.#ofNestedFunction && error !== this.failure;
     return isOwnError ? undefined : this.failure;
   }
 
   /**
-   * Throws if the request has failed. It omits the database's error for a conflict: a handler that retries its local
-   * transaction after a serialization failure would otherwise never stop.
+   * Throws if the request has failed. For a conflict, the original database error is omitted. Otherwise a handler that
+   * retries its local transaction after every serialization failure would loop forever.
    */
   refuseLaterWork(): void {
     const { failure, id } = this;
@@ -84,7 +90,10 @@ export class Failures {
     );
   }
 
-  /** Turns a later success into `rollback-only`. If the application fails by itself, its own error is more useful. */
+  /**
+   * Makes the request fail with `rollback-only` if it would otherwise succeed. If the application fails anyway, it
+   * keeps its own error, which is more useful.
+   */
   forbidSuccess(reason: string): void {
     this.veto ??= reason;
   }

@@ -1,41 +1,41 @@
-// The value of the header Concordat-Receipts.
+// Formats and parses the Concordat-Receipts response header.
 
 import { isParticipant } from "./names.js";
 import { formatTickets, isServiceName, parseTickets, type Tickets } from "./ticket.js";
 
-/** The most characters that a service can put into its caller's error. */
+/** The maximum number of characters that a service can add to its caller's error message. */
 const MAX_REASON = 1000;
 
 /** The content of a receipts header. */
 export interface Receipts {
-  /** Such as "none", or a count and the receipts. */
+  /** The main value, split at spaces: for example "none", or a count followed by that many receipts. */
   words: string[];
   tickets: Tickets;
-  /** The tickets stand for no write. */
+  /** Whether the work behind the tickets consists only of reads. */
   readOnly: boolean;
-  /** The participants with protected reads that have ended. */
+  /** The participants in which a branch with protected reads has ended (L3). */
   reads: string[];
-  /** Where a failure has happened. */
+  /** The participant in which the failure occurred. */
   participant?: string;
-  /** A database or service could not take part in the request or its calls. */
+  /** Whether a database or service was unavailable to the request or its calls. */
   unavailable?: boolean;
-  /** The receipts and tickets cover all that the request has read, and their branches are validated (L17). */
+  /** Whether the receipts and tickets cover everything that the request read, so that it is all validated (L17). */
   serializable?: boolean;
-  /** The name of the service that answers. */
+  /** The name of the responding service. */
   service?: string;
-  /** That service has made no call, and has used at most one pool. */
+  /** Whether the service made no calls of its own, and used at most one pool. */
   leaf?: boolean;
-  /** Why the request has failed or was refused. It is only for people to read. */
+  /** The human-readable reason for a failure or refusal. */
   reason?: string;
 }
 
-/** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
+/** Sanitizes text for headers, logs and terminals, by reducing it to one bounded line of printable ASCII. */
 export function printable(text: string): string {
   const line = text.replace(/[^!-~]+/g, " ").trim();
   return line.slice(0, MAX_REASON).trim();
 }
 
-/** Returns a header that has only a value, such as "refused", and its reason. */
+/** Formats a header that consists only of a value, such as "refused", and a reason. */
 export function formatReason(value: string, reason: string): string {
   return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason });
 }
@@ -66,7 +66,7 @@ export function formatReceipts({
   return parts.join(";");
 }
 
-/** Returns undefined if a list is malformed. A failure counts even then. */
+/** Parses a header. Returns undefined if one of its lists is malformed, unless the header reports a failure. */
 export function parseReceipts(value: string): Receipts | undefined {
   const [first = "", ...parts] = value.split(";");
   const parameter = (name: string) =>

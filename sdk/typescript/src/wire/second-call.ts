@@ -1,4 +1,6 @@
-/** The suite in test/sdk requires these words wherever a library offers independent calls. */
+// The advice in `second-call` errors, which occur when a run tries to open a second branch in the same database (L3).
+
+/** The suite in test/sdk requires this warning in every message that suggests independent calls. */
 const RISK_OF_INDEPENDENCE = "can lose updates";
 export const INDEPENDENT =
   `let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}; ` +
@@ -16,8 +18,8 @@ export const REPEATED_OR_SHARED =
   `If another service, the caller or a second pool uses the same database: ${INDEPENDENT}`;
 
 /**
- * The remedy for a second call, which depends on whether the request holds, or why it does not. One that was not asked to
- * hold cannot tell which service has made the first call, so its advice has both cases.
+ * The default advice, keyed by whether the request uses a hold and, if not, why. Unless it was asked to hold, a service
+ * cannot tell which service received the first call, so that advice covers both possibilities.
  */
 export const SECOND_CALL_ADVICE = {
   "not asked":

@@ -1,5 +1,5 @@
-// The two signed headers. The sender of a transaction header decides whether a request's writes commit, and a receipts
-// header decides what the caller commits. So neither is believed without a signature.
+// Signs and verifies the request and response headers. Neither is trusted without a signature: the sender of a
+// transaction header decides whether a request's writes commit, and a receipts header decides what the caller commits.
 
 import { createHmac, timingSafeEqual } from "node:crypto";
 import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
@@ -10,7 +10,7 @@ export const RECEIPTS_HEADER = "concordat-receipts";
 /** Lets a load balancer send all calls of a holding run to one replica. */
 export const RUN_HEADER = "concordat-run";
 
-/** By how much the clocks of a caller and a service may differ, in ms. */
+/** The maximum allowed difference between a caller's and a service's clocks, in milliseconds. */
 const CLOCK_SKEW = 30_000;
 
 /** The content of a transaction header. Times are in ms. */
@@ -19,14 +19,14 @@ export interface RunParameters {
   run: string;
   timeout: number;
   lockTimeout: number;
-  /** The end of the run by the caller's clock, since 1970. */
+  /** When the run times out, as Unix time according to the caller's clock. */
   expires: number;
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   serializable?: boolean;
-  /** Present in a holding run, even if there is no ticket yet. */
+  /** Present whenever the run uses holds, even before the first ticket is issued. */
   tickets?: Tickets;
   end?: End;
-  /** The sender's client could follow a redirect unseen. This library never sends it. */
+  /** The sender's HTTP client may follow redirects without its library noticing. This library never sets the flag. */
   noRedirect?: boolean;
 }
 
@@ -39,7 +39,7 @@ export interface CallSignature {
   signature: string;
 }
 
-/** Returns the keys of the option, or else those of the environment. There may be none. */
+/** Validates and returns the `signingKeys` option, or else the keys from the environment. The list may be empty. */
 export function loadSigningKeys(option?: readonly string[]): readonly string[] {
   const variable = process.env.CONCORDAT_SIGNING_KEYS?.trim();
   const keys = option ?? (variable ? variable.split(",").map((key) => key.trim()) : []);
@@ -66,7 +66,10 @@ function splitSignature(header: string): [value: string, signature: string] {
   return [value, signature];
 }
 
-/** The header is valid only with this HTTP method, so that of a POST is useless in a gateway's GET subrequest. */
+/**
+ * Creates a signed transaction header. The signature covers the HTTP method, so a header from a POST is invalid if a
+ * gateway copies it into a GET subrequest.
+ */
 export function signRequest(
   key: string,
   method: string,
@@ -82,7 +85,7 @@ export function signRequest(
   return { key, signature, header: `${value};sig=${signature}` };
 }
 
-/** Returns the content of a transaction header, or the reason to refuse it. */
+/** Verifies and parses a transaction header. Returns its contents, or the reason for rejecting it. */
 export function verifyRequest(
   keys: readonly string[],
   method: string,

@@ -1,9 +1,9 @@
-// A ticket says how far a service has come in a holding run: NAME@HOLDER.STEP, NAME@busy or NAME@done.
+// A ticket identifies the state of one service's hold. It has the form NAME@HOLDER.STEP, NAME@busy or NAME@done.
 
-/** The part after the `@`, by the name of the service. */
+/** Maps each service name to the part of its ticket after the `@`. */
 export type Tickets = Map<string, string>;
 
-/** The service is waiting for a call of its own. */
+/** The service is waiting for one of its own outgoing calls, so its hold cannot accept another request. */
 export const BUSY = "busy";
 /** The service has prepared its branches. */
 export const DONE = "done";
@@ -11,7 +11,7 @@ export const MAX_TICKETS = 32;
 
 export const isServiceName = (name: string) => /^[\w.-]{1,64}$/.test(name);
 
-/** Returns the HOLDER of HOLDER.STEP, and undefined for any other ticket. */
+/** Returns the HOLDER part of a HOLDER.STEP ticket, or undefined for any other ticket. */
 export function holderOf(ticket = ""): string | undefined {
   return /^([A-Za-z0-9]{16})\.[A-Za-z0-9]{16}$/.exec(ticket)?.[1];
 }
@@ -20,7 +20,7 @@ export function formatTickets(tickets: Tickets): string {
   return [...tickets].map(([name, ticket]) => `${name}@${ticket}`).join("+");
 }
 
-/** Returns undefined if the list is malformed. */
+/** Parses a list of tickets. Returns undefined if it is malformed. */
 export function parseTickets(list: string): Tickets | undefined {
   const tickets: Tickets = new Map();
 

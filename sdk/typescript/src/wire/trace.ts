@@ -9,12 +9,12 @@ try {
 } catch {}
 
 export interface Span {
-  /** Calls work with this span as the current one. */
+  /** Calls `work` with this span as the active span. */
   run<T>(work: () => T): T;
   end(attributes: Record<string, string | number | undefined>, failed: boolean): void;
 }
 
-/** Starts a child of the current span, or else of the span that the headers of an incoming request name. */
+/** Starts a span whose parent is the active span or, failing that, the one in the incoming request's headers. */
 export function startSpan(name: string, header?: (name: string) => string | null | undefined): Span {
   if (!api) return { run: (work) => work(), end() {} };
   const { context, propagation, trace, SpanStatusCode } = api;
@@ -35,7 +35,7 @@ export function startSpan(name: string, header?: (name: string) => string | null
   };
 }
 
-/** Returns the headers that pass the current span on, such as `traceparent`. */
+/** Returns the headers that propagate the active span, such as `traceparent`. */
 export function traceHeaders(): Record<string, string> {
   const headers = {};
   api?.propagation.inject(api.context.active(), headers);

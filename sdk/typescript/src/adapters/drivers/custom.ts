@@ -3,23 +3,24 @@ import { instrumentMysql2, mysql2Driver } from "./mysql2.js";
 import { instrumentPg, pgDriver } from "./pg.js";
 import { type Driver, type JoinedPool, join, type PoolOptions } from "./pool.js";
 
-/** The pool of an ORM, with connections to one database. */
+/** An ORM's own pool of connections to one database. */
 export interface CustomPool<Connection> {
-  /** The module `pg` or `mysql2` that the ORM has loaded. The connections of `mysql2/promise` do not work. */
+  /** The `pg` or `mysql2` module that the ORM has loaded. Connections from `mysql2/promise` are not supported. */
   driver: object;
-  /** The most connections that it opens, or Infinity. Holds may take three quarters of them. */
+  /** The maximum number of connections, or Infinity. By default, holds may use three quarters of them. */
   size: number;
   acquire(): Promise<Connection>;
-  /** With discard, it must close the connection at once, also during a statement. */
+  /** Releases a connection. If `discard` is true, it must be closed immediately, even during a statement. */
   release(connection: Connection, discard: boolean): void;
-  /** Reports whether a request waits because all connections are in use. */
+  /** Reports whether all connections are in use, so that a checkout has to wait. */
   exhausted(): boolean;
 }
 
 /**
- * Lets such a pool take part in transactions. Make the ORM ask the result before it asks its pool.
+ * Lets an ORM's own pool participate in transactions. Make the ORM try the returned object first whenever it acquires
+ * or releases a connection, and fall back to its pool.
  *
- * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ * @experimental The adapter API is unstable, and may change in a minor release.
  */
 export function joinPool<Connection extends object>(
   pool: CustomPool<Connection>,

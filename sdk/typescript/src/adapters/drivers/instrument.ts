@@ -1,6 +1,6 @@
-// pg and mysql2 call back in the context of whichever request has opened the socket or released the connection. The
-// callback's statements would then join a stranger's transaction. The drivers have no hook against that, so wrapping a
-// pool instruments its driver's classes, as tracing libraries do.
+// pg and mysql2 run callbacks in the async context of whichever request opened the socket or released the connection.
+// Statements made in such a callback would join another request's transaction. The drivers offer no hook to prevent
+// this, so wrapping a pool patches the driver's classes, as tracing libraries do.
 
 import type { Syntax } from "../../branch/dialect.js";
 import { Statement } from "../../localtx/sqltext/sqltext.js";
@@ -10,7 +10,7 @@ import { bind, withoutContext } from "../../support/storage.js";
 import { pooledConnections } from "../wrapped.js";
 import type { Callback } from "./pool.js";
 
-/** Makes a method call back in the context in which it was called. */
+/** Patches a method so that its callbacks run in the context from which it was called. */
 export function keepContext(prototype: object, method: string): void {
   const original = Reflect.get(prototype, method);
 
@@ -21,8 +21,9 @@ export function keepContext(prototype: object, method: string): void {
 }
 
 /**
- * Makes a method refuse a write that is sent inside a run, on a connection that takes no part. The statements of a
- * branch pass, because the library sends them outside the run's context.
+ * Patches a method to reject statements that would escape the transaction: those sent during a run on a connection that
+ * does not belong to it. A branch's own statements are unaffected, because the library sends them outside the run's
+ * context.
  */
 export function refuseEscapes(
   prototype: object,
@@ -37,9 +38,9 @@ export function refuseEscapes(
     if (pooled) pooled.statements++;
 
     const request = current();
-    // The handler of a cancelled request goes on, although its caller has been told that it left nothing.
+    // Keep guarding a cancelled request: its handler is still running, but its caller assumes that it had no effect.
     const inRun = request && (!request.ended || request.signal.aborted);
-    // A pool that is not wrapped may serve reads, as from a replica. A wrapped one is meant to take part in everything.
+    // An unwrapped pool may be used for reads, as with a replica. On a wrapped pool, every statement must participate.
     const escapes = inRun && (pooled || mayWrite(textOf(args[0]), syntax));
     if (!escapes) return original.apply(this, args);
 
@@ -51,7 +52,10 @@ export function refuseEscapes(
   });
 }
 
-/** A job queue may add its jobs with `SELECT its_schema.add_job(…)`. Only a stored function needs such a schema. */
+/**
+ * Reports whether a statement may write. Calls to schema-qualified functions outside pg_catalog count as writes,
+ * because job queues enqueue with statements such as `SELECT queue_schema.add_job(…)`.
+ */
 function mayWrite(text: string, syntax: Syntax): boolean {
   const callsStoredFunction = tokenize(text, syntax).some(
     (token, i, tokens) => token.text === "(" && tokens[i - 2]?.text === "." && tokens[i - 3]?.text !== "pg_catalog",

@@ -1,4 +1,4 @@
-// This file imports only the types of mysql2, so that an application without that driver can load and bundle it.
+// Import only types from mysql2, so that applications without that driver can still load and bundle this file.
 
 import type { EventEmitter } from "node:events";
 import { promisify } from "node:util";
@@ -11,7 +11,7 @@ import { keepContext, refuseEscapes } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
 
-/** A query of mysql2, with its private parts. A pool passes one to its connection instead of the arguments. */
+/** mysql2's query object, including private fields. Pools pass one to a connection instead of separate arguments. */
 interface Command extends EventEmitter {
   sql: string;
   onResult?: Callback;
@@ -31,13 +31,16 @@ function commandOf(Connection: ConnectionClass, [sql, values, callback]: unknown
   return isCommand(sql) ? sql : Connection.createQuery(sql, values, callback, config);
 }
 
-/** A procedure or a text with several statements has several results. */
+/** Splits the result of a stored procedure or a multi-statement query into its individual result sets. */
 function split([rows, fields]: Result): Result[] {
   const several = Array.isArray(rows) && fields?.length && (fields[0] === undefined || Array.isArray(fields[0]));
   return several ? rows.map((part, i) => [part, fields[i] as unknown[]]) : [[rows, fields]];
 }
 
-/** Lets a command that was never sent report a result. The rows are in memory, so a stream cannot block the branch. */
+/**
+ * Delivers a result through a command object that was never sent itself. The rows are already in memory, so streaming
+ * them cannot block the branch's connection.
+ */
 function deliver(result: Promise<Result>, command: Command): Command {
   const report: Callback = (error, ...results) => {
     if (command.onResult) command.onResult(error, ...results);
@@ -92,7 +95,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       if (typeof callback === "function") process.nextTick(callback);
     };
 
-    // With this option of its pool, the application relies on the release to clear the session.
+    // If the pool has resetOnRelease, the application relies on the release to clear the session.
     const resets = (connection.config as { pool?: mysql.Pool }).pool?.config.resetOnRelease;
 
     return {
@@ -117,7 +120,7 @@ export function instrumentMysql2(module: object): void {
   const { Connection, Pool } = module as { Connection?: ConnectionClass; Pool?: { prototype: object } };
   if (!Connection?.createQuery || !Pool) throw unsupportedVersion("mysql2");
 
-  // The connections of mysql2/promise and of pools share only this base class.
+  // This base class is the only one shared by pooled connections and those from mysql2/promise.
   const base = Object.getPrototypeOf(Connection.prototype);
   if (!base.query || !isCommand(commandOf(Connection, ["SELECT 1"]))) throw unsupportedVersion("mysql2");
   if (!markWrapped(base)) return;
@@ -149,7 +152,8 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!waiters) throw unsupportedVersion("mysql2");
 
   const getConnection = pool.getConnection.bind(pool) as (callback: Callback) => void;
-  // When a connection dies, releaseConnection calls getConnection for one who waits, in the context of another request.
+  // When a connection dies, releaseConnection calls getConnection on behalf of a waiter, but in the releasing request's
+  // context. Make it use the original getConnection, so that the waiter does not join that request's transaction.
   const releaseConnection = pool.releaseConnection.bind(Object.assign(Object.create(pool), { getConnection }));
 
   const joined = join<mysql.PoolConnection>(

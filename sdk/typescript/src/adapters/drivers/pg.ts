@@ -1,4 +1,4 @@
-// This file imports only the types of pg, so that an application without that driver can load and bundle it.
+// Import only types from pg, so that applications without that driver can still load and bundle this file.
 
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
 import { POSTGRES } from "../../branch/postgres.js";
@@ -8,12 +8,12 @@ import { keepContext, refuseEscapes, textOf } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
 
-/** The first argument of `query`. A string has none of these. */
+/** The first argument of `query`. If it is a plain string, all these properties are undefined. */
 type Config = { values?: unknown[]; callback?: Callback; submit?: unknown } | undefined;
 
 const isCursor = (config: unknown) => typeof (config as Config)?.submit === "function";
 
-/** Returns the promise, or passes its result to the callback among the arguments of `query`. */
+/** Passes the result to the callback if `query` was given one, and otherwise returns the promise. */
 function deliver(result: Promise<unknown>, args: unknown[]): Promise<unknown> | undefined {
   const callback = args.find((arg) => typeof arg === "function") ?? (args[0] as Config)?.callback;
   if (!callback) return result;
@@ -22,11 +22,12 @@ function deliver(result: Promise<unknown>, args: unknown[]): Promise<unknown> | 
   return undefined;
 }
 
-/** Returns the first argument of `query` as it is now, without its values and its callback. */
+/** Copies the first argument of `query`, without its values and its callback. */
 function withoutCallback(config: string | object, text: string): string | QueryConfig {
   if (typeof config === "string") return config;
 
-  // The options of a class may be getters, so the copy inherits them. That is slow in V8, so plain objects avoid it.
+  // A class instance may define options as getters, so its copy must inherit from it. That is slow in V8, so plain
+  // objects are spread instead.
   const changes = { text, values: undefined, callback: undefined };
   if (Object.getPrototypeOf(config) === Object.prototype) return { ...config, ...changes };
   return Object.create(config, Object.getOwnPropertyDescriptors(changes));
@@ -65,7 +66,7 @@ export const pgDriver: Driver<Client> = {
         return deliver(result, args);
       },
 
-      /** The real connection is always in a transaction, which would make a helper skip its own BEGIN. */
+      /** Reports the emulated status. The real connection is always in a transaction, so helpers would skip BEGIN. */
       getTransactionStatus() {
         if (!session.scope) return "I";
         return session.scope.failed ? "E" : "T";

@@ -1,4 +1,4 @@
-// What the wrappers of all pools share.
+// The logic shared by the wrappers for all connection pools.
 
 import { EventEmitter } from "node:events";
 import type { Branch } from "../../branch/branch.js";
@@ -16,33 +16,33 @@ import { isParticipant } from "../../wire/names.js";
 import { pooledConnections } from "../wrapped.js";
 
 export interface PoolOptions {
-  /** The participant, if the database has several. */
+  /** The participant's name. Required only if the database has several participants. */
   participant?: string;
   /**
-   * Refuses work that has lost its context, which would commit alone. The pool then works only in a transaction, in a
-   * request that has passed the middleware, and in `outside`.
+   * Rejects work that has lost its async context, and would therefore commit outside the transaction. A strict pool can
+   * be used only in a transaction, in a request that went through the middleware, or inside `outside()`.
    */
   strict?: boolean;
 }
 
-/** What the library needs of a driver. */
+/** The operations that the library needs from a database driver. */
 export interface Driver<Connection extends EventEmitter> extends Pick<Pool<Connection>, "dialect" | "query"> {
-  /** Returns the methods that a connection has inside a run. */
+  /** Returns the methods that override a connection's own methods during a run. */
   methods(session: Session, connection: Connection): object;
 }
 
-/** Goes in front of a pool's own methods. */
+/** Hooks to call before a pool's own methods. */
 export interface JoinedPool<Connection> {
   /**
-   * Returns a stand-in for the connection of the request's branch. Outside a transaction it returns undefined: use the
-   * pool as usual then. It rejects if the request has ended, or if the pool is strict and the context is lost.
+   * Returns a proxy for the connection of the request's branch. Outside a transaction, returns undefined, and you
+   * should use the pool as usual. Rejects if the request has ended, or if the pool is strict and the context was lost.
    */
   acquire(): Promise<Connection> | undefined;
-  /** Releases a stand-in, with discard as if it were closed. For any other connection it returns false. */
+  /** Releases a proxy connection; with `discard`, as if it were closed. Returns false for any other connection. */
   release(connection: Connection, discard?: boolean): boolean;
   /**
-   * Await this before the pool closes. It rolls back the holds that have one of its connections, and waits for the
-   * callbacks of `afterCommit`, which need the pool to learn their outcome. It returns undefined if there are none.
+   * Await this before closing the pool. It rolls back the holds that use the pool's connections, and waits for pending
+   * callbacks, which need the pool to learn their outcome. Returns undefined if there is nothing to wait for.
    */
   drain(): Promise<void> | undefined;
 }
@@ -77,7 +77,8 @@ export function join<Connection extends EventEmitter>(
     request.turns.check();
     if (!branch.connection) throw branch.lost;
 
-    // The pool sees one checkout for the whole branch, so a later one would keep, say, the tenant of the first.
+    // The real pool sees only one checkout per branch, so its listeners would not run again, and a later checkout would
+    // inherit the first one's state, such as its tenant.
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw request.failures.fail(
         "rollback-only",
@@ -90,7 +91,7 @@ export function join<Connection extends EventEmitter>(
     const connection = branch.connection as Connection;
     const session = new Session(local, (session) => checkSender(request, session));
     const standIn = Object.assign(Object.create(connection), driver.methods(session, connection));
-    Reflect.apply(EventEmitter, standIn, []); // its listeners must not stay on the connection
+    Reflect.apply(EventEmitter, standIn, []); // give the proxy its own listeners, separate from the connection's
     sessions.set(standIn, session);
     return standIn;
   };
@@ -118,7 +119,7 @@ export function join<Connection extends EventEmitter>(
   };
 }
 
-/** Registers the connections that a pool hands out, and notices listeners that prepare or reset them. */
+/** Tracks the connections that a pool hands out, and detects `acquire` or `release` listeners that send statements. */
 function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
   const listeners = { sendStatements: false };
   const emit = pool.emit.bind(pool);
@@ -135,7 +136,10 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
   return listeners;
 }
 
-/** A branch asks its pool only once. So the application's own logic, such as the choice of a tenant, must come on top. */
+/**
+ * Throws if the application has overridden a pool method. A branch calls the underlying method only once, so
+ * per-checkout logic, such as choosing a tenant, must be added after the pool is wrapped.
+ */
 export function checkNotReplaced(pool: object, method: string): void {
   if (!Object.hasOwn(pool, method)) return;
   throw new TypeError(
@@ -151,7 +155,10 @@ export function drainBefore(pool: object, method: string, drain: () => Promise<v
   });
 }
 
-/** Calls back in the present context, and outside the promise, so that an exception stays an uncaught one. */
+/**
+ * Passes a promise's result to a callback in the current context. The callback runs outside the promise chain, so that
+ * if it throws, the result is an uncaught exception rather than a rejection.
+ */
 export function callBack<T>(promise: Promise<T>, callback: Callback, results: (value: T) => unknown[]): void {
   promise.then(
     (value) => process.nextTick(callback, null, ...results(value)),

@@ -1,11 +1,11 @@
 import { inspect, types } from "node:util";
 
 /**
- * The parameters of a statement. A driver reads them during the call, so an application may reuse them at once. But in
- * a branch, the statement is sent later.
+ * A snapshot of a statement's parameters. Drivers read parameters during the call, so an application may modify them
+ * right afterwards. In a branch, however, the statement is sent later.
  *
- * So arrays, plain objects, dates and buffers are copied. An instance of a class cannot be copied faithfully, because
- * it may have private state. For those, a change is noticed instead.
+ * Arrays, plain objects, dates and buffers are therefore copied. Class instances may have private state and cannot be
+ * copied reliably, so they are fingerprinted instead, which detects later changes.
  */
 export class Values<T> {
   readonly copy: T;
@@ -37,7 +37,7 @@ export class Values<T> {
   }
 }
 
-/** The methods by which pg and mysql2 turn an object into text. */
+/** The methods that pg and mysql2 use to convert an object to text. */
 const SERIALIZERS = ["toPostgres", "toSqlString", "toJSON", "toString"];
 
 function fingerprint(value: object): string {
@@ -46,6 +46,7 @@ function fingerprint(value: object): string {
     const members = value instanceof Map || value instanceof Set ? [...value] : value;
     return JSON.stringify(own ?? [members, value.toString?.()]);
   } catch {
-    return inspect(value, { depth: 8, maxArrayLength: null, maxStringLength: null }); // it has a cycle or a bigint
+    // JSON.stringify throws on cycles and bigints.
+    return inspect(value, { depth: 8, maxArrayLength: null, maxStringLength: null });
   }
 }

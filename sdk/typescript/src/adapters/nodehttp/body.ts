@@ -1,9 +1,9 @@
-// Notices a response body that breaks off, without reading or replacing the application's stream.
+// Detects when reading a response body fails, without consuming or replacing the application's stream.
 
 import { errorMonitor } from "node:events";
 import { isErrored, Readable } from "node:stream";
 
-/** Returns a function that reports whether reading the body has failed. Closing it early is no failure. */
+/** Returns a function that reports whether reading the body has failed. Closing the body early does not count. */
 export function watchBody(body: unknown): () => boolean {
   if (body instanceof Response) return watchResponse(body);
   if (body instanceof Readable) return watchReadable(body);
@@ -36,7 +36,7 @@ function watchReadable(body: Readable & { req?: { aborted: boolean } }): () => b
 
   return () => {
     const error = emitted ?? body.errored;
-    // Leaving a `for await` loop early ends the stream with an error too, which the application does not get.
+    // Breaking out of a `for await` loop also destroys the stream with an error, but the application never sees it.
     const closedEarly = error?.name === "AbortError" ? !error.cause : body.req?.aborted;
     return Boolean(error) && !closedEarly;
   };

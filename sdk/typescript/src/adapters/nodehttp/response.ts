@@ -1,12 +1,13 @@
 import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
 import { type IncomingRequest, outside } from "../../adapter.js";
 
-/** The most bytes of a body that wait in memory. */
+/** The maximum number of body bytes to buffer. */
 const MAX_BUFFERED = 1 << 20;
 
 /**
- * Keeps a response back until the request is prepared, because its headers must carry the receipts. node:http has no
- * asynchronous hook before the headers, so this replaces the methods of the one response, as compression middleware does.
+ * Buffers a response until the request has been prepared, because its headers must carry the receipts. node:http has no
+ * asynchronous hook before the headers are sent, so this overrides methods on the response object, as compression
+ * middleware does.
  */
 export function bufferResponse(request: IncomingRequest, res: ServerResponse): void {
   const { writeHead, write, end, flushHeaders } = res;
@@ -23,7 +24,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
       if (value !== undefined && value !== res.getHeader(name)) res.setHeader(name, value);
     }
   };
-  // Frameworks read these to learn whether the handler has answered.
+  // Frameworks read `headersSent` and `writableEnded` to see whether the handler has responded, so fake them.
   const pretend = (name: string) => Object.defineProperty(res, name, { value: true, configurable: true });
 
   const send = async () => {
@@ -31,7 +32,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     state = "preparing";
     pretend("headersSent");
     const [code, headers] = [res.statusCode, res.getHeaders()];
-    request.matched ??= (res.req as { route?: object }).route; // of Express
+    request.matched ??= (res.req as { route?: object }).route; // set by Express
     const grpcFailed = String(headers["grpc-status"] ?? 0) !== "0";
     const finished = await request.finish(grpcFailed ? 500 : code, { streaming: !res.writableEnded });
 
@@ -41,7 +42,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     if (replacement) {
       res.statusMessage = "";
       setHead(replacement.status, { ...before, ...replacement.headers });
-      // This goes past the middleware that has patched writeHead since, which might compress it.
+      // Call the saved methods, bypassing later middleware that patched writeHead and might compress the body.
       Reflect.apply(writeHead, res, [res.statusCode]);
       Reflect.apply(end, res, [replacement.body]);
       state = "replaced";
@@ -52,10 +53,10 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     for (const replay of buffered.splice(0)) replay();
     if (!res.writableNeedDrain) res.emit("drain");
   };
-  // Earlier middleware, such as a session store, may use a pool when the response ends. It is not part of the run.
+  // Earlier middleware, such as a session store, may use a pool when the response ends. That work is outside the run.
   const flush = () => void outside(send).catch((error) => res.destroy(error));
 
-  /** Returns a method that does what `buffering` says until the request is prepared, and then calls the original. */
+  /** Returns a method that calls `buffering` until the request has been prepared, and `original` from then on. */
   const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {
     const pass = (args: unknown[]) => {
       if (state !== "replaced") return Reflect.apply(original, res, args);
@@ -66,7 +67,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     return (...args: unknown[]) => {
       if (state === "sent" || state === "replaced") return pass(args);
       if (original === writeHead) return buffering(args);
-      // An error handler starts the response anew.
+      // A changed status means that an error handler has restarted the response, so discard the buffered output.
       if (state === "buffering" && status !== res.statusCode) [buffered, size, status] = [[], 0, res.statusCode];
       buffered.push(() => pass(args));
       return buffering(args);
@@ -90,7 +91,8 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     write: patch(write, (args) => {
       size += Buffer.byteLength(args[0] as string);
       if (typeof args.at(-1) === "function") {
-        if (typeof args[0] !== "string") args[0] = Buffer.from(args[0] as Uint8Array); // the handler may now reuse it
+        // Copy the chunk, because the handler may reuse its buffer once the callback has run.
+        if (typeof args[0] !== "string") args[0] = Buffer.from(args[0] as Uint8Array);
         process.nextTick(args.pop() as () => void);
       }
       if (size > MAX_BUFFERED) flush();
@@ -109,6 +111,6 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     request.cancel(new Error("the caller has closed the connection"));
   res.once("close", gone);
   if (res.destroyed) gone();
-  // A stream that has neither ended nor flushed by the timeout must not hang.
+  // On timeout, flush a response that has started but not ended, so that it does not hang.
   request.signal?.addEventListener("abort", () => buffered.length > 0 && flush());
 }

@@ -1,5 +1,6 @@
-// The workers of node:cluster and pm2 share one port, so no load balancer can choose the one that has a hold. A worker
-// passes such a request on through the holder's Unix socket. If it cannot, it answers 421, and the sender tries again.
+// node:cluster and pm2 workers share one port, so a load balancer cannot pick the worker that owns a hold. Another
+// worker therefore forwards the request over the owner's Unix socket. If it cannot, it responds with status 421, and
+// the sender tries again.
 
 import cluster from "node:cluster";
 import { createHash } from "node:crypto";
@@ -13,7 +14,7 @@ import { pipeline } from "node:stream/promises";
 import type { TLSSocket } from "node:tls";
 import { outside } from "../../adapter.js";
 
-/** Carries these properties of the original connection, on which allowlists and `trust proxy` rely. */
+/** Forwards the PEER properties of the original connection, which allowlists and `trust proxy` rely on. */
 const PEER_HEADER = "concordat-peer";
 const PEER = ["remoteAddress", "remoteFamily", "remotePort", "localAddress", "localPort", "encrypted"] as const;
 
@@ -23,7 +24,7 @@ let warned = false;
 
 const serverOf = (req: IncomingMessage) => (req.socket as { server?: Server }).server;
 
-/** Returns a directory that only this user can open, or "". Another user could otherwise read or forge requests. */
+/** Returns a directory private to this user, so that others cannot read or forge requests. Returns "" on failure. */
 function privateDirectory(): string {
   const path = join(tmpdir(), `concordat-node-${process.getuid?.()}`);
   try {
@@ -45,25 +46,25 @@ function warn(cause: unknown): void {
   process.emitWarning(message, "ConcordatWarning");
 }
 
-/** The path depends on the listening address, so a request to another service with the same name finds no socket. */
+/** Returns a holder's socket path. It depends on the listening address, to separate services that share a name. */
 function socketPath(req: IncomingMessage, holder: string): string | undefined {
   const address = cluster.isWorker && !relayed.has(req) && serverOf(req)?.address();
   if (!address) return undefined;
 
-  // Each time, because a cleanup may have removed the directory, and another user may have created it since.
+  // Check the directory every time: a cleanup job may have removed it, and another user may have recreated it.
   const directory = privateDirectory();
   const hash = createHash("sha256").update(JSON.stringify([process.ppid, address, holder]));
   return directory && join(directory, hash.digest("hex").slice(0, 20));
 }
 
-/** Lets the other workers reach a holder in the server of this request. */
+/** Opens a Unix socket through which other workers can reach this holder, in the server that received `req`. */
 export function listenForWorkers(req: IncomingMessage, holder: string): void {
   const path = socketPath(req, holder);
   const server = serverOf(req);
   if (!path || !server || listening.has(path)) return;
   listening.add(path);
 
-  // The first worker has applied the application's limit to the headers.
+  // The forwarding worker has already enforced the application's header size limit.
   const relay = createServer({ maxHeaderSize: 1 << 20 }, (req, res) => {
     const peer = JSON.parse(String(req.headers[PEER_HEADER] ?? "{}"));
     for (const name of PEER) Object.defineProperty(req.socket, name, { value: peer[name], configurable: true });
@@ -78,7 +79,7 @@ export function listenForWorkers(req: IncomingMessage, holder: string): void {
   process.once("exit", () => rmSync(path, { force: true }));
 }
 
-/** Lets the holder answer a request, if it is a worker on the same port. Otherwise it returns false. */
+/** Forwards a request to its holder, if that is a worker on the same port. Returns whether it did. */
 export async function passToWorker(
   req: IncomingMessage & { originalUrl?: string },
   res: ServerResponse,

@@ -1,4 +1,5 @@
-// Node's drivers have no transaction API. Applications and ORMs send BEGIN, COMMIT and the like as text.
+// Parses transaction control statements. Node's drivers have no transaction API, so applications and ORMs send BEGIN,
+// COMMIT and similar commands as SQL text.
 
 import { ISOLATION_LEVELS, type IsolationLevel, isolationIn } from "../../branch/isolation.js";
 import { outline, type Token } from "./token.js";

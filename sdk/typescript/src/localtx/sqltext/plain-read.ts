@@ -1,4 +1,5 @@
-// sdk/testdata/plain-reads.json defines a plain read for all libraries.
+// Recognizes "plain reads": queries that are simple enough to share a savepoint. sdk/testdata/plain-reads.json
+// specifies them for the libraries in all languages.
 
 import { keyword, type Token } from "./token.js";
 
@@ -12,7 +13,7 @@ export const PLAIN_WORDS = new Set(
   timestamp to_json to_jsonb trim union unnest upper using values varchar varying when where with zone`.split(/\s+/),
 );
 
-/** Reports whether a command of PostgreSQL is a query that creates no table and calls only harmless built-in functions. */
+/** Reports whether a PostgreSQL command is a query that creates no table and calls only harmless built-ins. */
 export function isPlainQuery(command: Token[]): boolean {
   const words = command.map(keyword);
   const first = words.find((word) => word !== "(") ?? "";

@@ -4,11 +4,11 @@ import { type Control, parseControl } from "./control.js";
 import { isPlainQuery } from "./plain-read.js";
 import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
 
-/** docs/design/libraries/localtx.md explains the traits, and sdk/testdata/statements.json defines them. */
+/** A property of a statement. See docs/design/libraries/localtx.md, and the cases in sdk/testdata/statements.json. */
 export type Trait =
   "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
 
-/** Stands for a setting whose name or scope the text does not show. */
+/** Stands for a setting whose name or scope cannot be determined from the text. */
 export const UNKNOWN_SETTING = "?";
 
 const CONTROL: Record<Syntax, RegExp> = {
@@ -28,28 +28,28 @@ const SETTING_ALIASES = {
 const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
 
 /**
- * What the text of a statement shows. It can make the library more careful, but it never proves that a statement is
- * harmless: `SELECT debit(1)` looks like a read.
+ * Classifies a SQL string, which may contain several commands, by its text. The result can make the library more
+ * cautious, but never proves that a statement is harmless: `SELECT debit(1)` looks like a read, but writes.
  */
 export class Statement {
   readonly traits = new Set<Trait>();
-  /** Set if the whole text is one BEGIN, COMMIT, SAVEPOINT or the like. */
+  /** Set if the text is a single transaction control command, such as BEGIN, COMMIT or SAVEPOINT. */
   readonly control?: Control;
-  /** It starts with INSERT, UPDATE, DELETE or REPLACE. */
+  /** Whether the first command is an INSERT, UPDATE, DELETE or REPLACE. */
   readonly modifiesRows: boolean;
-  /** All its commands do, so it makes no query. */
+  /** Whether every command is an INSERT, UPDATE, DELETE or REPLACE. */
   readonly onlyModifiesRows: boolean;
-  /** It starts with SELECT or WITH. */
+  /** Whether the text starts with SELECT or WITH. */
   readonly isQuery: boolean;
-  /** It is one SELECT that takes locks, as with FOR UPDATE. */
+  /** Whether the text is a single SELECT that acquires locks, such as SELECT FOR UPDATE. */
   readonly isLockingRead: boolean;
-  /** In PostgreSQL: it only queries, so it may share a savepoint with others. A view can still hide a write in it. */
+  /** Whether this is a simple PostgreSQL query, which may share a savepoint. It can still write through a view. */
   readonly isPlainRead: boolean;
-  /** The PostgreSQL settings that it changes until the end of the transaction. */
+  /** The PostgreSQL settings that the statement changes until the end of the transaction. */
   readonly localSettings: string[] = [];
-  /** The PostgreSQL settings that it changes for the session. */
+  /** The PostgreSQL settings that the statement changes for the session. */
   readonly sessionSettings: string[] = [];
-  /** The isolation level that it sets for later transactions. */
+  /** The isolation level that the statement sets for later transactions. */
   readonly isolation?: IsolationLevel;
 
   constructor(
@@ -76,7 +76,7 @@ export class Statement {
       else this.#readMysql(words);
     }
 
-    // The library keeps a lock only between texts.
+    // The library can retain a lock only between two SQL strings, not if one string both acquires and releases it.
     if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
 
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
@@ -85,7 +85,7 @@ export class Statement {
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
 
-  /** It takes or releases a session lock of PostgreSQL. */
+  /** Whether the statement acquires or releases a session-level advisory lock in PostgreSQL. */
   get changesSessionLocks(): boolean {
     return this.traits.has("advisory-lock") || this.traits.has("advisory-unlock");
   }
@@ -96,7 +96,7 @@ export class Statement {
     if (/^set .*lock_wait_timeout\b/.test(words)) this.traits.add("own-wait");
   }
 
-  /** Reads one command, also inside a DO block. */
+  /** Scans one command, including the body of a DO block. */
   #readPostgres(tokens: Token[]): void {
     const isBlock = keyword(tokens[0]) === "do";
 
@@ -109,7 +109,7 @@ export class Statement {
     this.#readUtility(tokens);
   }
 
-  /** In PL/pgSQL, a command can also start after a keyword. */
+  /** Scans a PL/pgSQL block, in which a command can also follow a keyword such as THEN. */
   #readBlock(tokens: Token[]): void {
     for (const command of splitCommands(tokens)) {
       this.#readPostgres(command);
@@ -156,7 +156,7 @@ export class Statement {
   }
 
   #addSetting(name: string, isLocal: boolean): void {
-    // The library puts these names into literals, and a parameter may come from anybody.
+    // These names are embedded in SQL literals, and a parameter may contain untrusted input.
     const safeName = /^[a-z0-9_.$]+$/.test(name) ? name : UNKNOWN_SETTING;
     (isLocal ? this.localSettings : this.sessionSettings).push(safeName);
 

@@ -3,9 +3,9 @@
 import type { Syntax } from "../../branch/dialect.js";
 
 export interface Token {
-  /** A `word` is a keyword, a number or a plain name. A `name` is quoted. */
+  /** A `word` is a keyword, a number or an unquoted identifier. A `name` is a quoted identifier. */
   kind: "word" | "name" | "string" | "parameter" | "symbol";
-  /** A word is in lower case. Names and strings have lost their outer quotes, and a parameter is its number. */
+  /** Words are lowercased, and names and strings are unquoted. For a parameter, this is its number. */
   text: string;
 }
 
@@ -14,7 +14,7 @@ type Rule = [kind: Token["kind"] | "skip", pattern: RegExp];
 const WORD: Rule = ["word", /[\w\u0080-\uffff][\w$\u0080-\uffff]*/y];
 const SYMBOL: Rule = ["symbol", /::|:=|./sy];
 
-/** The first rule that matches applies. Its last group, if it has one, is the token's text. */
+/** The first matching rule applies. The token's text is the last capture group, or else the whole match. */
 const RULES: Record<Syntax, Rule[]> = {
   postgres: [
     ["skip", /[ \t-\r]+|--[^\n\r]*/y],
@@ -70,7 +70,7 @@ function endOfNestedComment(sql: string, start: number): number {
   return sql.length;
 }
 
-/** Returns the text of a word or a symbol. Anything else is "?", so that quoted text never equals a keyword. */
+/** Returns the text of a word or symbol, or "?" for any other token, so that quoted text never matches a keyword. */
 export function keyword(token: Token | undefined): string {
   return token?.kind === "word" || token?.kind === "symbol" ? token.text : "?";
 }
@@ -101,7 +101,7 @@ export function splitCommands(tokens: Token[]): Token[][] {
   return commands.filter((command) => command.length > 0);
 }
 
-/** Returns the arguments of the function call whose opening parenthesis is at that index. */
+/** Returns the arguments of the function call whose opening parenthesis is at index `open`. */
 export function argumentsAt(tokens: Token[], open: number): Token[][] {
   const list: Token[][] = [[]];
   let depth = 0;
