@@ -1,12 +1,26 @@
-// Decides when each local transaction of a request may use the one connection of a branch.
+// Schedules a request's overlapping local transactions on a branch's single connection (L1).
 //
-// Two transactions on one connection do not lock each other out, and the rollback of one would undo the other. So only
-// one of them, the current one, has savepoints, and the statements of the others wait until it ends.
+// Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore
+// only one of them, the "current" transaction, has savepoints, and other statements normally wait until it ends.
+// Waiting would deadlock, however, if the current transaction is itself awaiting the statement. For example:
 //
-// But the current one may itself be awaiting such a statement. If it has only read, it is suspended as soon as the
-// request has nothing else to do. If it has written, a read of its own code runs beside it, and a write of its own code
-// fails the run. Any other statement waits for it as for a lock. After the lock timeout, a read runs beside it, and a
-// write has a conflict.
+//   await client.query("BEGIN");
+//   await client.query("SELECT …");  // 1
+//   await pool.query("SELECT …");    // 2
+//   await client.query("UPDATE …");  // 3
+//   await pool.query("SELECT …");    // 4
+//   await client.query("COMMIT");    // 5
+//
+// 1. The client's transaction sets its savepoint, and becomes current.
+// 2. The pool's query waits until the request is idle. The transaction has nothing to undo, so it is then "suspended":
+//    its savepoint is released, and the query runs.
+// 3. The transaction becomes current again. It now needs its savepoint, and can no longer be suspended.
+// 4. The transaction is awaiting this query, so the query runs "beside" it: inside its savepoint, where the update is
+//    visible. A write in this position would fail the run, because the transaction's rollback would undo it.
+// 5. The transaction commits. After a rollback, query 4 would have been a dirty read, and the run could not commit.
+//
+// A statement from an unrelated task waits for a writer as it would for a lock. If that wait times out, a read runs
+// beside the writer, and a write fails with a conflict.
 
 import { isRefusedWrite } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
@@ -16,40 +30,84 @@ import type { Statement } from "./sqltext/sqltext.js";
 import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
 
-/** One turn of the event loop, in ms. Within it, an ORM sends the next statement of a transaction. */
-const LOOP_TURN = 1;
-/** How often a waiting statement looks for the end of a call and for a failure of the run, in ms. */
+/** A delay in ms that spans one event loop iteration, which is enough for an ORM to issue its next statement. */
+const IDLE_CHECK_DELAY = 1;
+/** How often a waiting statement checks whether an outgoing call has finished or the run has failed, in ms. */
 const POLL_INTERVAL = 20;
 
-/** What a statement knows from its earlier attempts. */
-interface Wait {
-  /** The request has done nothing for a turn of the event loop. */
-  idle: boolean;
-  /** The writer that it waits for, and the end of that wait by `performance.now()`. */
-  writer?: LocalTransaction;
-  deadline: number;
-}
-
-/** A statement of the application on its way to the database. */
+/** An application statement that is waiting to be sent to the database. */
 export interface Job<T = unknown> {
   scope: Scope;
   statement: Statement;
-  /** The transactions that its sender is known to be inside. They are probably waiting for it. */
+  /** The transactions that the issuing code is definitely inside. They are probably awaiting the statement. */
   inside: readonly LocalTransaction[];
-  /** The transactions in which its sender's chain of awaits and callbacks has started. */
+  /** The transactions in which the issuing code's chain of awaits and callbacks started. See ownership.ts. */
   ancestors: readonly LocalTransaction[];
-  /** Is called when the statement's turn has come, and may refuse it. */
+  /** Called just before the statement runs. It may throw to reject the statement. */
   admit(): void;
   query(): Promise<T>;
 }
 
+/** The result of one attempt to run a statement. */
+type Attempt<T> = { state: "done"; result: T } | { state: "blocked"; retryAfterMs: number };
+
+/** Tracks one statement's wait for the connection, across all its attempts. */
+class Wait {
+  /**
+   * What the rest of the request appears to be doing:
+   *
+   * - `active`: it may be making progress. This is the initial state.
+   * - `quiet`: it made no progress during the last attempt, so the statement sleeps before the next one.
+   * - `idle`: it made no progress during that sleep either, and no call or result is pending. The current transaction
+   *   may be awaiting this very statement.
+   *
+   * Progress is counted rather than timed, so that a slow machine does not make a busy request look idle.
+   */
+  activity: "active" | "quiet" | "idle" = "active";
+  /** The value of `turns.progress` when the latest attempt began. */
+  #lastProgress: number;
+  /** The writer that blocks the statement, and the `performance.now()` value at which that wait times out. */
+  #blockedBy?: { writer: LocalTransaction; deadline: number };
+
+  constructor(private readonly turns: Turns) {
+    this.#lastProgress = turns.progress;
+  }
+
+  get #hasProgressed(): boolean {
+    return this.turns.progress !== this.#lastProgress;
+  }
+
+  beforeAttempt(): void {
+    const { calls, ownership, progress } = this.turns;
+    const stayedQuiet = this.activity === "quiet" && !this.#hasProgressed;
+    const nothingPending = calls === 0 && ownership.delivering === 0;
+
+    this.activity = stayedQuiet && nothingPending ? "idle" : "active";
+    this.#lastProgress = progress;
+  }
+
+  afterBlockedAttempt(): void {
+    this.activity = this.#hasProgressed ? "active" : "quiet";
+  }
+
+  /** Reports whether the statement has waited `timeout` ms for this writer. The clock restarts for each new writer. */
+  hasTimedOut(writer: LocalTransaction, timeout: number): boolean {
+    if (this.#blockedBy?.writer !== writer) this.#blockedBy = { writer, deadline: performance.now() + timeout };
+    return performance.now() >= this.#blockedBy.deadline;
+  }
+}
+
+/** Decides when each of a request's statements may use the connection of one branch. */
 export class Scheduler {
-  /** The writer that a statement has waited for in vain, for the whole lock timeout. */
+  /** The last writer for which a statement's wait timed out. Later reads do not wait for that writer again. */
   #overdueWriter?: LocalTransaction;
 
-  // Single reads have their own queue. The current transaction may await one, which must then overtake the others.
-  readonly #singleReads = new Mutex();
+  // Statements wait in first-in, first-out order. Autocommit reads have their own queue, because the current
+  // transaction may be awaiting one, which must then be able to overtake the statements that are blocked.
+  readonly #autocommitReads = new Mutex();
   readonly #otherStatements = new Mutex();
+
+  /** One function for each sleeping statement, which wakes it early. */
   readonly #sleepers = new Set<() => void>();
 
   constructor(
@@ -61,45 +119,39 @@ export class Scheduler {
     };
   }
 
-  /** Runs a statement when its transaction may use the connection. It takes the request's turn itself. */
+  /** Runs a statement as soon as its transaction may use the connection. Do not call this inside `Turns.inTurn`. */
   run<T>(job: Job<T>): Promise<T> {
     const { transaction } = job.scope;
-    if (transaction === this.savepoints.current || this.#comesFromCurrent(job)) return this.#runWhenPossible(job);
 
-    const queue = transaction.singleStatement && canRunBeside(job) ? this.#singleReads : this.#otherStatements;
+    // The queued statements are waiting for the current transaction, so its own work must not queue behind them.
+    const skipsQueue = transaction === this.savepoints.current || this.#isIssuedInsideCurrent(job);
+    if (skipsQueue) return this.#runWhenPossible(job);
+
+    const isAutocommitRead = transaction.singleStatement && canRunBeside(job);
+    const queue = isAutocommitRead ? this.#autocommitReads : this.#otherStatements;
     return queue.run(() => this.#runWhenPossible(job));
   }
 
-  #comesFromCurrent({ inside }: Job): boolean {
-    return this.savepoints.current !== undefined && inside.includes(this.savepoints.current);
-  }
-
+  /** Attempts a statement until it runs. Other statements can use the connection between the attempts. */
   async #runWhenPossible<T>(job: Job<T>): Promise<T> {
     const { turns } = this;
     const { branch } = this.savepoints;
-    const wait: Wait = { idle: false, deadline: 0 };
-    let slept = false;
-    let progress = turns.progress;
-
-    // Progress is counted and not timed, so that a slow machine does not make a busy transaction look idle.
-    const attempt = () => {
-      turns.check(); // a held branch may be serving the next call by now
-
-      wait.idle = slept && progress === turns.progress && turns.calls === 0 && turns.ownership.delivering === 0;
-      progress = turns.progress;
-      return branch.interruptible(() => this.#attempt(job, wait));
-    };
+    const wait = new Wait(turns);
 
     for (;;) {
-      const outcome = await turns.inTurn(attempt);
-      if ("result" in outcome) return outcome.result;
+      const attempt = await turns.inTurn(() => {
+        turns.check(); // if the request has ended, a held branch may already be serving the next call
+        wait.beforeAttempt();
+        return branch.interruptible(() => this.#attempt(job, wait));
+      });
+      if (attempt.state === "done") return attempt.result;
 
-      slept = progress === turns.progress;
-      if (slept) await this.#sleep(turns.calls > 0 ? POLL_INTERVAL : outcome.sleep);
+      wait.afterBlockedAttempt();
+      if (wait.activity === "quiet") await this.#sleep(turns.calls > 0 ? POLL_INTERVAL : attempt.retryAfterMs);
     }
   }
 
-  /** Waits for ms, or until the current transaction ends. */
+  /** Sleeps for `ms` milliseconds, or until the current transaction ends or is suspended. */
   #sleep(ms: number): Promise<void> {
     return new Promise((resolve) => {
       const wake = () => {
@@ -112,21 +164,29 @@ export class Scheduler {
     });
   }
 
-  /** Runs the statement, or returns how many ms to sleep before the next attempt. */
-  async #attempt<T>(job: Job<T>, wait: Wait): Promise<{ result: T } | { sleep: number }> {
+  /** Runs the statement, unless another transaction blocks it. */
+  async #attempt<T>(job: Job<T>, wait: Wait): Promise<Attempt<T>> {
     const { savepoints } = this;
     const { branch, statements } = savepoints;
     const { scope, statement, query } = job;
     const { transaction } = scope;
 
-    const isolation = statement.isolation ?? transaction.mode.isolation;
-    await branch.ensureRunning(isolation ?? (transaction.singleStatement ? undefined : "default"));
+    // A transaction without an explicit level expects the session's default. An autocommit statement accepts any level.
+    const implicitLevel = transaction.singleStatement ? undefined : "default";
+    await branch.ensureRunning(statement.isolation ?? transaction.mode.isolation ?? implicitLevel);
 
-    let other = savepoints.current === transaction ? undefined : savepoints.current;
-    const mayGoOn = wait.idle || (other?.written && !this.#isOwnCode(job));
-    if (other && !mayGoOn) return { sleep: LOOP_TURN };
-    if (other && (await savepoints.suspend(other))) other = undefined;
-    if (other && this.#mustAwait(other, job, wait)) return { sleep: POLL_INTERVAL };
+    // If another transaction is current, let it continue, suspend it, wait for it, or run beside it, in that order.
+    const { current } = savepoints;
+    let runsBeside = false;
+    if (current && current !== transaction) {
+      if (this.#shouldYieldTo(current, job, wait)) return { state: "blocked", retryAfterMs: IDLE_CHECK_DELAY };
+
+      const wasSuspended = await savepoints.suspend(current);
+      if (!wasSuspended) {
+        if (this.#mustWaitFor(current, job, wait)) return { state: "blocked", retryAfterMs: POLL_INTERVAL };
+        runsBeside = true;
+      }
+    }
 
     job.admit();
     savepoints.start(transaction);
@@ -136,7 +196,8 @@ export class Scheduler {
       if (!statement.traits.has("write")) await branch.protocol.beforeRead?.();
       checkReadOnly(branch.dialect, transaction, statement);
 
-      return { result: await (other ? this.#runBeside(job) : savepoints.run(scope, statement, query)) };
+      const result = await (runsBeside ? this.#runBeside(job) : savepoints.run(scope, statement, query));
+      return { state: "done", result };
     } finally {
       this.turns.progress++;
       if (transaction.singleStatement) await savepoints.commit(scope);
@@ -144,33 +205,56 @@ export class Scheduler {
   }
 
   /**
-   * Whether a statement counts as one of the current transaction's own code, which that cannot wait for. After a timer
-   * or a call, such code looks like a task that the transaction has started, and a write of such a task can wait.
+   * Reports whether to give the current transaction a chance to finish undisturbed, which it gets until the request is
+   * idle. A statement that is unrelated to a known writer skips this stage, so that its timeout starts right away.
    */
-  #isOwnCode(job: Job): boolean {
-    const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.savepoints.current);
-    return this.#comesFromCurrent(job) || (descendsFromCurrent && canRunBeside(job));
+  #shouldYieldTo(current: LocalTransaction, job: Job, wait: Wait): boolean {
+    const waitsAsForLock = current.written && !this.#isAwaitedByCurrent(job);
+    return wait.activity !== "idle" && !waitsAsForLock;
   }
 
-  /** Whether a statement must go on waiting for a writer. If it cannot run beside it, the lock timeout is a conflict. */
-  #mustAwait(writer: LocalTransaction, job: Job, wait: Wait): boolean {
-    if (this.#isOwnCode(job) || (writer === this.#overdueWriter && canRunBeside(job))) return false;
+  /** Reports whether the code that issued a statement is definitely inside the current transaction. */
+  #isIssuedInsideCurrent({ inside }: Job): boolean {
+    const { current } = this.savepoints;
+    return current !== undefined && inside.includes(current);
+  }
+
+  /**
+   * Reports whether the current transaction is presumably awaiting this statement, so that waiting would deadlock.
+   *
+   * Once a transaction's code has awaited a timer or a call, it looks the same as a background task that the
+   * transaction started. In that case a read is presumed to be awaited, because it can run beside the transaction. A
+   * write is presumed not to be, because waiting is its only chance to succeed.
+   */
+  #isAwaitedByCurrent(job: Job): boolean {
+    const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.savepoints.current);
+    return this.#isIssuedInsideCurrent(job) || (descendsFromCurrent && canRunBeside(job));
+  }
+
+  /**
+   * Reports whether a statement must keep waiting for a transaction that cannot be suspended. Throws a conflict if the
+   * wait has timed out and the statement cannot run beside that transaction.
+   */
+  #mustWaitFor(writer: LocalTransaction, job: Job, wait: Wait): boolean {
+    if (this.#isAwaitedByCurrent(job)) return false;
+
+    const isRead = canRunBeside(job);
+    if (isRead && writer === this.#overdueWriter) return false;
 
     const { poolTimeout } = this.savepoints.branch.scope;
-    if (wait.writer !== writer) {
-      wait.writer = writer;
-      wait.deadline = performance.now() + poolTimeout;
-    }
-    if (performance.now() < wait.deadline) return true;
+    if (!wait.hasTimedOut(writer, poolTimeout)) return true;
 
     this.#overdueWriter = writer;
-    if (canRunBeside(job)) return false;
+    if (isRead) return false;
 
     const problem = `one has written and did not end within ${poolTimeout} ms, while another waited to write`;
     throw this.turns.failures.failConflict("lock-timeout", overlapMessage(problem));
   }
 
-  /** Runs a read inside the savepoints of a writer. It must not write, because the writer's rollback would undo that. */
+  /**
+   * Runs a read inside the current transaction's savepoints. That transaction's rollback would undo this statement too,
+   * so the database must confirm that the statement does not write.
+   */
   async #runBeside<T>(job: Job<T>): Promise<T> {
     if (!canRunBeside(job)) {
       throw this.savepoints.failOverlap(
@@ -183,30 +267,35 @@ export class Scheduler {
     return setReadOnly ? this.#readInSavepoint(job, setReadOnly) : this.#readWithCounters(job);
   }
 
+  /** Prevents writes with a temporary read-only savepoint (PostgreSQL). */
   async #readInSavepoint<T>({ scope, statement, query }: Job<T>, setReadOnly: string): Promise<T> {
     const { branch, statements, settings } = this.savepoints;
     const routines = branch.protocol.savepoints;
     const reader = scope.transaction;
 
+    // Replace the writer's local settings with the reader's. The rollback below brings the writer's settings back.
     branch.defer("SAVEPOINT concordat_read", setReadOnly);
-    routines?.hideSettings(); // those of the writer
+    routines?.hideSettings();
     if (reader.suspendedSettings) routines?.resumeSettings(reader.suspendedSettings);
     await settings.save(reader, statement);
 
     try {
       const result = await statements.execute(statement, query);
 
-      // Both compare the reader's settings, before the rollback would hide a change.
+      // Both routines check whether the read changed a setting, which must happen before the rollback hides the change.
       if (reader.singleStatement) routines?.hideSettings();
       else reader.suspendedSettings = await routines?.suspendSettings();
       return result;
     } catch (error) {
-      throw isRefusedWrite(error) && !reader.mode.readOnly ? this.#failHiddenWrite() : error;
+      // A transaction that is declared read-only would have received the same error without the library.
+      const isCausedByOverlap = isRefusedWrite(error) && !reader.mode.readOnly;
+      throw isCausedByOverlap ? this.#failHiddenWrite() : error;
     } finally {
       branch.defer("ROLLBACK TO SAVEPOINT concordat_read", "RELEASE SAVEPOINT concordat_read");
     }
   }
 
+  /** Detects writes afterwards, by comparing the session's write counters (MariaDB and MySQL). */
   async #readWithCounters<T>({ statement, query }: Job<T>): Promise<T> {
     const { branch, statements } = this.savepoints;
     const before = await branch.writeCounters();
@@ -221,7 +310,12 @@ export class Scheduler {
   }
 }
 
-/** A read beside a writer keeps no savepoint, so it cannot leave anything that the application may roll back in part. */
-function canRunBeside({ scope, statement: { traits, localSettings } }: Job): boolean {
-  return !traits.has("write") && !traits.has("session") && !(scope.parent && localSettings.length > 0);
+/**
+ * Reports whether a statement may run inside another transaction's savepoints. It keeps no savepoint of its own there,
+ * so it must have no effect that the application could later ask to roll back.
+ */
+function canRunBeside({ scope, statement }: Job): boolean {
+  const hasLastingEffect = statement.traits.has("write") || statement.traits.has("session");
+  const setsLocalInSavepoint = scope.parent !== undefined && statement.localSettings.length > 0;
+  return !hasLastingEffect && !setsLocalInSavepoint;
 }
