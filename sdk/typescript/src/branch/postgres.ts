@@ -1,23 +1,23 @@
+// Runs a branch as a PostgreSQL prepared transaction. A branch that writes goes through these methods:
+//
+//   begin           BEGIN; CALL concordat.begin_branch(…)
+//                   … the application's statements …
+//   endIfOnlyRead   SELECT concordat.name_branch(…), which returns the receipt
+//   prepare         CALL concordat.mark_branch(…); PREPARE TRANSACTION '…'
+//   settle          COMMIT PREPARED '…' (only in a caller; the agent commits a service's branches)
+//
+// docs/design/libraries/branch.md specifies the SQL, and the Protocol interface in dialect.ts documents the methods.
+
 import { createHash, randomBytes } from "node:crypto";
 import { millis } from "../wire/names.js";
-import type { BranchState, Dialect, Protocol, SavepointRoutines, SharedSavepoints } from "./dialect.js";
+import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
+import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
 import { isListingSettings } from "./sql-error.js";
 
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
 const REMEMBER_SETTINGS = "CALL concordat.remember_settings()";
-const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
-const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
-
-/**
- * The last receipt on each connection of a pool. Later branches on that connection copy its participant and owner.
- * A restart or failover makes a receipt outdated, but also ends its connection.
- */
-const lastReceipts = new WeakMap<object, WeakMap<object, string>>();
-const participants = new WeakMap<object, string>();
-/** The pools for which begin_branch has said that the table concordat.setting has a row. */
-const poolsWithListedSettings = new WeakSet<object>();
 
 export const POSTGRES: Dialect = {
   syntax: "postgres",
@@ -41,95 +41,180 @@ export const POSTGRES: Dialect = {
   protocol: (branch) => new PostgresProtocol(branch),
 };
 
-/** Returns the key of a run's advisory lock, as the routine lock_key would. */
+/** What a pool's branches have learned about its database, which saves later branches a round trip. */
+interface PoolCache {
+  /** The database's participant name, or "" until it has been queried. */
+  participant: string;
+  /** Whether the table concordat.setting lists settings to track. Assumed false until begin_branch says otherwise. */
+  listsSettings: boolean;
+  /**
+   * The last receipt issued on each connection, from which the next one can be derived. A restart or failover
+   * invalidates a receipt, but it also closes the connection, so the stale entry is not used.
+   */
+  lastReceipts: WeakMap<object, string>;
+}
+
+const poolCaches = new WeakMap<object, PoolCache>();
+
+function cacheOf(pool: object): PoolCache {
+  let cache = poolCaches.get(pool);
+  if (!cache) {
+    cache = { participant: "", listsSettings: false, lastReceipts: new WeakMap() };
+    poolCaches.set(pool, cache);
+  }
+  return cache;
+}
+
+/** Returns the key of a run's advisory lock. This must match the stored routine lock_key. */
 function lockKey(run: string): string {
   return createHash("sha256").update(run).digest().readBigInt64BE().toString();
 }
 
-/** A branch as a prepared transaction of PostgreSQL. */
-class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints {
-  readonly savepoints = this;
-  readonly shared = this;
-  /** The last result of the routine keep_locks. */
+/**
+ * The state of the application's session-level advisory locks in a branch.
+ *
+ * Such a lock must last until the global commit, even if the application unlocks it earlier. The routine keep_locks
+ * therefore acquires each lock a second time, and transfer_locks hands the locks to the prepared transaction.
+ *
+ * - `unused`: no statement has acquired or released a lock, so these slow routines are skipped. A branch starts in this
+ *   state, and never returns to it.
+ * - `changed`: the latest statement may have acquired or released a lock. keep_locks must run before the next one.
+ * - `kept`: keep_locks has run since the last such statement.
+ */
+type SessionLocks = "unused" | "changed" | "kept";
+
+class PostgresProtocol implements Protocol {
+  readonly savepoints: PostgresSavepoints;
+  readonly #cache: PoolCache;
+
+  #sessionLocks: SessionLocks = "unused";
+  /** The last result of keep_locks, to pass to the next lock routine. Empty while `#sessionLocks` is "unused". */
   #keptLocks = "";
-  /** A statement may have taken or released a session lock since then. */
-  #locksChanged = false;
-  /** Any statement of the branch has taken or released one. */
-  #usedSessionLocks = false;
-  /**
-   * The database lists settings to compare, or a statement has named one to restore. Most branches have neither reason,
-   * and do not call the routines that compare and restore settings.
-   */
-  #tracksSettings = false;
 
-  constructor(private readonly branch: BranchState) {}
+  constructor(private readonly branch: BranchState) {
+    this.savepoints = new PostgresSavepoints(branch);
+    this.#cache = cacheOf(branch.pool);
+  }
 
+  /** The prepared transaction's name, as a SQL literal. It is valid once the branch has a receipt. */
   get #name(): string {
     return `'${this.branch.scope.run}:${this.branch.qualifier}'`;
   }
 
+  get #usesSessionLocks(): boolean {
+    return this.#sessionLocks !== "unused";
+  }
+
+  // Beginning the branch.
+
+  /** Only queues the statements, so that they share a round trip with the first savepoint. */
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    this.#tracksSettings = poolsWithListedSettings.has(branch.pool);
+    const { listsSettings } = this.#cache;
+    this.savepoints.tracksSettings = listsSettings;
 
     branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
-    if (this.#tracksSettings) branch.defer(REMEMBER_SETTINGS);
+    if (listsSettings) branch.defer(REMEMBER_SETTINGS);
     branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments}, ${lockKey(branch.scope.run)})`);
     if (branch.held) branch.setCallSavepoint();
   }
 
   /**
-   * A pool assumes that its database lists no settings, until begin_branch refuses that. No statement after that call has
-   * run, and none of the application has been sent, so the whole round trip can be repeated.
+   * If the database lists settings to track, begin_branch fails unless remember_settings was called first. This returns
+   * the same batch with that call added. Resending is safe, because the server skipped the rest of the batch, and no
+   * application statement has been sent yet.
    */
   beginAgain(error: unknown, statements: string[]): string[] | undefined {
-    const begin = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
-    if (begin < 0 || !isListingSettings(error)) return undefined;
+    const beginIndex = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
+    if (beginIndex < 0 || !isListingSettings(error)) return undefined;
 
-    poolsWithListedSettings.add(this.branch.pool);
-    this.#tracksSettings = true;
-    return ["ROLLBACK", ...statements.slice(0, begin), REMEMBER_SETTINGS, ...statements.slice(begin)];
+    this.#cache.listsSettings = true;
+    this.savepoints.tracksSettings = true;
+    return ["ROLLBACK", ...statements.slice(0, beginIndex), REMEMBER_SETTINGS, ...statements.slice(beginIndex)];
   }
 
-  /** Asks the database before and after each statement that takes or releases a session lock. */
-  async keepLocks(changes: boolean): Promise<void> {
-    if (!changes && !this.#locksChanged) return;
+  // While the application uses the branch.
+
+  /** Calls keep_locks before a statement that acquires or releases a session lock, and again before the next one. */
+  async keepLocks(nextChangesLocks: boolean): Promise<void> {
+    const previousChangedLocks = this.#sessionLocks === "changed";
+    if (!nextChangesLocks && !previousChangedLocks) return;
 
     this.#keptLocks = await this.branch.step(`SELECT concordat.keep_locks('${this.#keptLocks}')`);
-    this.#locksChanged = changes;
-    this.#usedSessionLocks ||= changes;
+    this.#sessionLocks = nextChangesLocks ? "changed" : "kept";
   }
+
+  callHasWritten(): Promise<boolean> {
+    return this.savepoints.callHasWritten();
+  }
+
+  async endCall(): Promise<void> {
+    if (this.savepoints.tracksSettings) this.branch.defer("CALL concordat.end_call()");
+  }
+
+  // Obtaining a receipt.
 
   async endIfOnlyRead(mustPrepare: boolean): Promise<boolean> {
     const { branch } = this;
-    const receipt = this.#deriveReceipt() ?? (await this.#askForReceipt(mustPrepare));
-    if (this.#usedSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
+    const receipt = this.#deriveReceipt() ?? (await this.#queryReceipt(mustPrepare));
+    if (this.#usesSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
 
     if (receipt) {
       branch.setReceipt(receipt);
-      this.#rememberReceipt(receipt);
+      if (branch.connection) this.#cache.lastReceipts.set(branch.connection, receipt);
       return false;
     }
 
-    // ROLLBACK would undo the application's changes to the session, such as the reset of a tenant's schema.
+    // Use COMMIT, because ROLLBACK would undo the application's session settings, such as resetting a tenant's schema.
     await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
     return true;
   }
 
+  /**
+   * Builds a receipt from the connection's previous one, without a round trip. Returns undefined if the database must
+   * be asked instead. This is safe because mark_branch rejects a receipt that is out of date.
+   */
+  #deriveReceipt(): string | undefined {
+    const { scope, connection, modifiedRows } = this.branch;
+    const definitelyNeedsReceipt = modifiedRows || scope.serializable;
+    const previous = connection && this.#cache.lastReceipts.get(connection);
+    if (!definitelyNeedsReceipt || !previous) return undefined;
+
+    // A receipt has the form PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE.
+    const [participant, _id, _run, owner] = previous.split(/[=:]/);
+    const timeout = millis(timeLeft(scope));
+    const nonce = randomBytes(6).toString("hex");
+    return `${participant}=${scope.run}:${owner}:${timeout}:${nonce}`;
+  }
+
+  /** Asks the database for a receipt. Returns "" if the branch only read and need not be prepared. */
+  #queryReceipt(mustPrepare: boolean): Promise<string> {
+    // Reading pg_locks is slow, so the routine does it only if a statement may have acquired an advisory lock.
+    const mayLock = this.branch.writeStatements > 0 || this.#usesSessionLocks;
+    return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
+  }
+
+  // Ending the branch.
+
   prepare(): Promise<void> {
     const { branch } = this;
     branch.mayBePrepared = true;
-    return this.#end(
+
+    return this.#sendFinalBatch(
       `CALL concordat.mark_branch('${branch.receipt}', ${branch.watchedUntil})`,
       `PREPARE TRANSACTION ${this.#name}`,
-      ...(branch.scope.serializable ? this.#validation() : []),
+      ...(branch.scope.serializable ? this.#validationStatements() : []),
     );
   }
 
-  /** Fails if something that the prepared branch has read was overwritten. docs/design/serializable.md has the proof. */
-  #validation(): string[] {
+  /**
+   * Returns statements that fail if data read by the prepared branch has since been overwritten. See
+   * docs/design/serializable.md for why this makes the transaction serializable.
+   */
+  #validationStatements(): string[] {
     const { scope } = this.branch;
     const longestWait = millis(Math.min(scope.lockTimeout, timeLeft(scope)));
+
     return [
       "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE",
       `CALL concordat.validate_branch(${this.#name}, ${longestWait})`,
@@ -138,57 +223,42 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   commitOnePhase(): Promise<void> {
-    return this.#end("CALL concordat.allow_one_phase_commit()", "COMMIT");
+    return this.#sendFinalBatch("CALL concordat.allow_one_phase_commit()", "COMMIT");
   }
 
-  /** An error may mean that the server is no longer admitted. The receipts that the pool knows are then outdated. */
-  async #end(...statements: string[]): Promise<void> {
+  /** Sends the statements that prepare or commit the branch. */
+  async #sendFinalBatch(...statements: string[]): Promise<void> {
     try {
       await this.branch.sql(...statements);
     } catch (error) {
-      lastReceipts.delete(this.branch.pool); // of all connections, because a retry may get another one
+      // The cluster may no longer admit this server, for example after a failover, which makes the cached receipts
+      // stale. Clear them for the whole pool, because a retry may get a different connection.
+      this.#cache.lastReceipts = new WeakMap();
       throw error;
     }
   }
 
-  /** Returns "" if the branch needs no prepare. */
-  #askForReceipt(mustPrepare: boolean): Promise<string> {
-    // Only if a statement may have taken an advisory lock does the routine look into pg_locks, which is slow.
-    const mayLock = this.branch.writeStatements > 0 || this.#usedSessionLocks;
-    return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
-  }
-
-  #rememberReceipt(receipt: string): void {
-    const { pool, connection } = this.branch;
-    if (connection) lastReceipts.set(pool, (lastReceipts.get(pool) ?? new WeakMap()).set(connection, receipt));
-  }
-
-  /** Saves a round trip for a branch that certainly needs a prepare. mark_branch refuses the receipt if it is outdated. */
-  #deriveReceipt(): string | undefined {
-    const { scope, pool, connection, modifiedRows } = this.branch;
-    const last = connection && lastReceipts.get(pool)?.get(connection);
-    if (!(modifiedRows || scope.serializable) || !last) return undefined;
-
-    const [participant, , , owner] = last.split(/[=:]/);
-    return `${participant}=${scope.run}:${owner}:${millis(timeLeft(scope))}:${randomBytes(6).toString("hex")}`;
-  }
-
   async rollBack(): Promise<void> {
-    // The locks that the branch's statements have given the session must not stay in the pool. Their release is part of
-    // this round trip, because a pooler may give the next one to another session. Without such a statement, a lock may
-    // be older than the branch, as from a connect hook, and must stay.
-    const unlock = this.#usedSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
-    await this.branch.sql("ROLLBACK", ...unlock);
+    const { branch } = this;
 
-    // A branch whose validation has failed is prepared, and other serializable ones wait for it. Its receipt was never
-    // sent, so it cannot commit, and the library need not leave its rollback to the agent. An error means that the
-    // prepare itself had failed.
-    if (this.branch.scope.serializable && this.branch.mayBePrepared) await this.settle("ROLLBACK").catch(() => {});
+    // Session locks survive a rollback, and must not return to the pool with the connection. Release them in the same
+    // round trip, because a pooler may route the next one to another session. If the branch used no session locks,
+    // leave any existing ones alone: they may come from a connect hook, for example.
+    const unlock = this.#usesSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
+    await branch.sql("ROLLBACK", ...unlock);
+
+    // A branch that failed validation is already prepared, and blocks other serializable branches. It cannot commit,
+    // because its receipt was never sent, so roll it back without waiting for the agent. An error here means that the
+    // prepare itself failed.
+    const mayHaveFailedValidation = branch.scope.serializable && branch.mayBePrepared;
+    if (mayHaveFailedValidation) await this.settle("ROLLBACK").catch(() => {});
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
     await this.branch.sql(`${verb} PREPARED ${this.#name}`);
   }
+
+  // Queries made after the branch has been prepared or has ended.
 
   outcome(): Promise<string> {
     return this.branch.sql(`SELECT concordat.branch_outcome(${this.#name}, ${this.branch.watchedUntil})`);
@@ -199,61 +269,7 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   async participant(): Promise<string> {
-    const { branch } = this;
-    const name = participants.get(branch.pool) || (await branch.sql("SELECT concordat.participant_name()"));
-    participants.set(branch.pool, name);
-    return name;
-  }
-
-  async endCall(): Promise<void> {
-    if (this.#tracksSettings) this.branch.defer("CALL concordat.end_call()");
-  }
-
-  callHasWritten(): Promise<boolean> {
-    return this.#hasWrittenAt(this.branch.depth);
-  }
-
-  hasWritten(): Promise<boolean> {
-    return this.#hasWrittenAt(this.branch.depth + 1);
-  }
-
-  branchHasWritten(): Promise<boolean> {
-    return this.#hasWrittenAt(0);
-  }
-
-  async #hasWrittenAt(depth: number): Promise<boolean> {
-    // As text, because the application may have its own parser for booleans.
-    return (await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::pg_catalog.text`)) === "true";
-  }
-
-  async saveSettings(local: string[], session: string[]): Promise<void> {
-    this.#tracksSettings = true;
-    this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
-  }
-
-  /** Every branch needs this, because mark_branch refuses a change of role or search_path that it was not told of. */
-  keepSettings(session: string[]): void {
-    this.branch.defer(`CALL concordat.keep_settings('${session.join(" ")}')`);
-  }
-
-  restoreSettings(): void {
-    if (this.#tracksSettings) this.branch.defer(RESTORE_SETTINGS);
-  }
-
-  endOfReads(isShared: boolean): string[] {
-    if (!this.#tracksSettings) return [];
-    return [isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS];
-  }
-
-  async suspendSettings(): Promise<string> {
-    return this.#tracksSettings ? this.branch.step(SUSPEND_SETTINGS) : "";
-  }
-
-  hideSettings(): void {
-    if (this.#tracksSettings) this.branch.defer(SUSPEND_SETTINGS);
-  }
-
-  resumeSettings(state: string): void {
-    this.branch.defer(`CALL concordat.resume_settings('${state}')`);
+    this.#cache.participant ||= await this.branch.sql("SELECT concordat.participant_name()");
+    return this.#cache.participant;
   }
 }

@@ -1,0 +1,80 @@
+// The stored routines that make a PostgreSQL savepoint behave like a transaction of its own.
+//
+// For example, a local transaction runs `SET LOCAL app.tenant = 'a'` and commits. A real commit would reset the tenant,
+// but releasing a savepoint does not. The library therefore calls save_settings before the SET, and restore_settings
+// at the commit. See "Settings" in docs/design/libraries/localtx.md.
+
+import type { BranchState, SavepointRoutines, SharedSavepoints } from "./dialect.js";
+
+const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
+const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
+
+/** Detects writes and restores settings in one branch. The interfaces in dialect.ts document the methods. */
+export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
+  readonly shared = this;
+
+  /**
+   * Whether the routines that check and restore settings must be called. Most branches change no settings, and skip
+   * them. This is true from the start if the database lists settings to track, and otherwise from the first
+   * `saveSettings` until the branch ends.
+   */
+  tracksSettings = false;
+
+  constructor(private readonly branch: BranchState) {}
+
+  // Detecting writes. Depth 0 is the whole branch. Each call in a hold adds one level of savepoints, and the current
+  // local transaction adds one more.
+
+  branchHasWritten(): Promise<boolean> {
+    return this.#hasWrittenAt(0);
+  }
+
+  callHasWritten(): Promise<boolean> {
+    return this.#hasWrittenAt(this.branch.depth);
+  }
+
+  hasWritten(): Promise<boolean> {
+    return this.#hasWrittenAt(this.branch.depth + 1);
+  }
+
+  async #hasWrittenAt(depth: number): Promise<boolean> {
+    // Cast the result to text, because the application may have installed its own parser for booleans.
+    const result = await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::pg_catalog.text`);
+    return result === "true";
+  }
+
+  // Saving and restoring settings.
+
+  async saveSettings(local: string[], session: string[]): Promise<void> {
+    this.tracksSettings = true;
+    this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
+  }
+
+  keepSettings(session: string[]): void {
+    // This is needed even without tracking, because mark_branch rejects any unannounced change of role or search_path.
+    this.branch.defer(`CALL concordat.keep_settings('${session.join(" ")}')`);
+  }
+
+  restoreSettings(): void {
+    if (this.tracksSettings) this.branch.defer(RESTORE_SETTINGS);
+  }
+
+  endOfReads(isShared: boolean): string[] {
+    if (!this.tracksSettings) return [];
+
+    // In a shared savepoint, later reads would already have inherited a changed setting, so check instead of restoring.
+    return [isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS];
+  }
+
+  async suspendSettings(): Promise<string> {
+    return this.tracksSettings ? this.branch.step(SUSPEND_SETTINGS) : "";
+  }
+
+  hideSettings(): void {
+    if (this.tracksSettings) this.branch.defer(SUSPEND_SETTINGS);
+  }
+
+  resumeSettings(state: string): void {
+    this.branch.defer(`CALL concordat.resume_settings('${state}')`);
+  }
+}
