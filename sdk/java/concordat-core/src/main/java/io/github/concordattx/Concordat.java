@@ -19,9 +19,13 @@ import java.util.concurrent.Callable;
 import java.util.function.Consumer;
 
 /**
- * The client of a cluster, and static methods that act on the current thread's transaction.
+ * A client for a Concordat cluster. The static methods act on the current thread's transaction.
  *
- * <p>Only a caller needs a client. It is safe for concurrent use, and needs no closing; share one in an application.
+ * <p>Only an application that begins transactions needs a client. The client is thread-safe and does not need to be
+ * closed, so share one instance across the application.
+ *
+ * <p>Throughout this library, a <em>run</em> is one execution of a transaction function. A retry is a new run, and at
+ * most one run commits.
  */
 public final class Concordat {
     private final Coordinator coordinator;
@@ -31,8 +35,9 @@ public final class Concordat {
     }
 
     /**
-     * Returns a client that is configured by {@code CONCORDAT_HTTP_NODES}, {@code CONCORDAT_CREDENTIALS}, {@code
-     * CONCORDAT_TOKEN}, {@code CONCORDAT_CA} and {@code CONCORDAT_SIGNING_KEYS}. It connects when it is first used.
+     * Returns a client configured from the environment variables {@code CONCORDAT_HTTP_NODES},
+     * {@code CONCORDAT_CREDENTIALS}, {@code CONCORDAT_TOKEN}, {@code CONCORDAT_CA} and {@code CONCORDAT_SIGNING_KEYS}.
+     * The client connects on first use.
      */
     public static Concordat fromEnvironment() {
         Builder builder = builder().signingKeys(SigningKeys.fromEnvironment());
@@ -58,11 +63,11 @@ public final class Concordat {
     }
 
     /**
-     * Asks the cluster for the outcome of a transaction, for up to 30 s.
+     * Asks the cluster for the outcome of a transaction, waiting up to 30 s for an answer.
      *
      * @throws ConcordatException.ClusterError with the reason {@code NOT_FOUND} if the cluster does not know the id.
-     *     That is not final while a Submit may be on its way
-     * @throws ConcordatException.UnknownOutcome if the cluster reports a heuristic
+     *     This answer is not final while a commit request may still be in flight
+     * @throws ConcordatException.UnknownOutcome if the cluster reports a heuristic outcome
      */
     public Outcome get(String id) {
         return coordinator.get(Names.checkId(id));
@@ -75,9 +80,15 @@ public final class Concordat {
     }
 
     /**
-     * Returns whether this thread must neither use nor fill a shared cache. That is so if it may read uncommitted data:
-     * its own writes, or those of an earlier call that a service holds. It is also so in a serializable transaction,
-     * because only reads of a database are validated. This may send a query. Outside a run it returns false.
+     * Returns whether this thread must neither read nor populate a shared cache. There are two cases:
+     *
+     * <ul>
+     *   <li>The thread may see uncommitted data, written either by its own request or by an earlier call that a service
+     *       still holds open.
+     *   <li>The transaction is serializable, and only reads that reach a database are validated.
+     * </ul>
+     *
+     * <p>This method may query the database. It returns false outside a run.
      */
     public static boolean mustBypassCaches() {
         Request request = Context.currentRequest();
@@ -88,8 +99,8 @@ public final class Concordat {
     }
 
     /**
-     * Returns whether this thread's request may have written, in a database or through a call. This may send a query.
-     * Outside a run it returns false.
+     * Returns whether this thread's request may have written anything, either directly or by calling a service. This
+     * method may query the database. It returns false outside a run.
      */
     public static boolean hasWritten() {
         Request request = Context.currentRequest();
@@ -97,10 +108,11 @@ public final class Concordat {
     }
 
     /**
-     * Makes the whole transaction roll back, whatever this handler or function returns. Its further statements and
-     * calls fail, and the caller gets a {@link ConcordatException.RollbackOnly} with the reason.
+     * Marks the whole transaction for rollback, regardless of what the current handler or function returns. Subsequent
+     * statements and calls fail, and the caller receives a {@link ConcordatException.RollbackOnly} with the given
+     * reason.
      *
-     * @throws ConcordatException.NoTransaction if there is nothing to roll back; see {@link #inTransaction}
+     * @throws ConcordatException.NoTransaction if there is no transaction to roll back; see {@link #inTransaction}
      */
     public static void setRollbackOnly(String reason) {
         Request request = Context.currentRequest();
@@ -117,16 +129,17 @@ public final class Concordat {
     }
 
     /**
-     * Runs a callback after the global commit, unless a local transaction around this call rolls back. A caller runs it
-     * before its transaction returns. A service runs it on another thread, and must have used a database in the request.
+     * Registers a callback to run after the global commit. The callback is discarded if an enclosing local transaction
+     * rolls back. In a caller, it runs before the transaction method returns. In a service, it runs on another thread,
+     * and the request must have used a database.
      *
-     * <p>Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or
-     * the process ends; their exceptions are logged. Work that must not be lost belongs in a job queue in the database:
-     * see docs/guides/job-queues.md.
+     * <p>Callbacks are best-effort. They run in registration order and at most once, and their exceptions are logged.
+     * They do not run if the outcome remains unknown or the process exits. Put work that must not be lost in a
+     * database-backed job queue; see docs/guides/job-queues.md.
      *
-     * <p>Outside a run, it follows Spring's transaction on this thread. The callback then runs in
-     * {@code afterCompletion}, where a write needs {@code REQUIRES_NEW}. Without such a transaction it runs
-     * immediately, also inside a transaction of plain JDBC, so call this method after that commit.
+     * <p>Outside a run, the callback waits for this thread's Spring transaction and runs in its {@code afterCompletion}
+     * phase, where writes need {@code REQUIRES_NEW}. Without a Spring transaction, the callback runs immediately, even
+     * inside a plain JDBC transaction. With plain JDBC, call this method after you commit.
      */
     public static void afterCommit(Runnable callback) {
         if (!addCallback(Effects.Trigger.COMMIT, only(Outcome.COMMIT, callback))) {
@@ -135,20 +148,23 @@ public final class Concordat {
     }
 
     /**
-     * Runs a callback once the run or this request is known to be rolled back, to undo what the database cannot, such as
-     * an entry in a cache. If a local transaction around this call rolls back, it also runs after the run's commit. In
-     * all else it is like {@link #afterCommit}. Where that would run a callback immediately, this does nothing.
+     * Registers a callback to run once the run or this request is known to have rolled back. Use it to undo changes
+     * outside the database, such as a cache entry. If an enclosing local transaction rolls back, the callback runs even
+     * when the run commits. The other rules of {@link #afterCommit} apply, except that this method does nothing if
+     * there is no transaction to wait for.
      *
-     * <p>Call it before the work that it undoes, because it throws if the run has failed already. Each run that is
-     * retried has its own callbacks, and those of a service may run while the retry is in progress.
+     * <p>Register the callback before making the change, because this method throws if the run has already failed. Each
+     * retry registers its own callbacks. A service may still be running the previous run's callbacks while the retry is
+     * in progress.
      */
     public static void afterRollback(Runnable callback) {
         addCallback(Effects.Trigger.ROLLBACK, only(Outcome.ABORT, callback));
     }
 
     /**
-     * Tells a callback the outcome of the current run, whatever its local transactions do. If this process gives up
-     * learning it, that is {@link Outcome#UNDECIDED}. Outside a run, it is {@link Outcome#COMMIT} immediately.
+     * Registers a callback that receives the outcome of the current run, even if an enclosing local transaction rolls
+     * back. The callback receives {@link Outcome#UNDECIDED} if this process cannot determine the outcome. Outside a
+     * run, it is invoked immediately with {@link Outcome#COMMIT}.
      */
     public static void afterCompletion(Consumer<Outcome> callback) {
         Request request = Context.currentRequest();
@@ -178,11 +194,11 @@ public final class Concordat {
     }
 
     /**
-     * Adds a submitted branch to the caller's run, for a participant that takes payloads. A run has at most one payload
-     * for each participant, and a serializable one has none.
+     * Adds a submitted branch to the caller's run, for a participant that accepts payloads. A run can include one
+     * payload per participant. Serializable runs cannot include payloads.
      *
-     * @param json a JSON text of at most 64 KiB
-     * @throws IllegalArgumentException if it is not JSON, or the participant has a payload already
+     * @param json a JSON document of at most 64 KiB
+     * @throws IllegalArgumentException if the JSON is invalid, or the run already has a payload for the participant
      */
     public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
@@ -194,10 +210,11 @@ public final class Concordat {
     }
 
     /**
-     * Declares that this handler's calls are independent, so that a run may call it more than once. Each call is then a
-     * branch of its own: it does not see the writes of the others, waits for their locks, and can lose updates.
-     * {@link Transaction#hold} has none of these risks. Call it before the first statement. Outside a run it
-     * does nothing.
+     * Declares that calls to this handler are independent of each other, which allows a run to call it more than once.
+     * Each call becomes a separate branch, so it cannot see the other calls' writes, waits for their locks, and can
+     * cause lost updates. {@link Transaction#hold} avoids these risks.
+     *
+     * <p>Call this method before the first statement. It does nothing outside a run.
      *
      * @throws ConcordatException.RollbackOnly in a serializable transaction
      */
@@ -209,10 +226,11 @@ public final class Concordat {
     }
 
     /**
-     * Runs work that takes no part: its calls have no header, and its statements commit by themselves.
+     * Runs work outside the current transaction. Its calls carry no transaction header, and its statements commit on
+     * their own.
      *
-     * <p>The work cannot see the request's rows before the commit. Start a background job that needs them from {@link
-     * #afterCommit}, or from a job queue in the database. Only the queue survives a crash.
+     * <p>The work cannot see the request's uncommitted rows. If a background job needs those rows, start it from
+     * {@link #afterCommit} or from a database-backed job queue. Only the queue survives a crash.
      */
     public static <E extends Throwable> void outside(Action<E> work) throws E {
         Context.run(Context.OUTSIDE, work);
@@ -223,7 +241,10 @@ public final class Concordat {
         return Context.call(Context.OUTSIDE, work);
     }
 
-    /** Returns a task that takes part in this thread's run, wherever it runs. Wait for it before the request ends. */
+    /**
+     * Wraps a task so that it takes part in this thread's run, whichever thread executes it. Wait for the task to
+     * finish before the request ends.
+     */
     public static Runnable propagate(Runnable task) {
         Context context = Context.forTask(true);
         return () -> Context.run(context, task::run);
@@ -236,15 +257,16 @@ public final class Concordat {
     }
 
     /**
-     * Decorates a task of an executor. If this thread is in a run, the task's statements and calls fail instead of
-     * committing alone, unless the task is {@link #propagate propagated} or {@link #outside outside}.
+     * Wraps an executor's task so that it cannot accidentally commit outside the transaction. If this thread is in a
+     * run, the task's statements and calls fail unless they use {@link #propagate propagate} or
+     * {@link #outside outside}.
      */
     public static Runnable guard(Runnable task) {
         Context context = Context.forTask(false);
         return context == null ? task : () -> Context.run(context, task::run);
     }
 
-    /** Configures a client. Null leaves an option unset. */
+    /** Configures a client. Passing null for the credentials, token, CA or signing keys leaves that option unset. */
     public static final class Builder {
         private List<URI> nodes = List.of();
         private Path credentials;
@@ -262,7 +284,7 @@ public final class Concordat {
         }
 
         private static URI parseNode(String url) {
-            if (url.contains("?")) { // It may be secret, and errors name the node.
+            if (url.contains("?")) { // The query string may contain a secret, and error messages quote the URL.
                 throw new IllegalArgumentException(
                         "remove the query string from the URL of the node " + url.substring(0, url.indexOf('?')));
             }
@@ -274,34 +296,34 @@ public final class Concordat {
         }
 
         /**
-         * Sets a PEM file with the client's certificate, its CAs and its PKCS #8 key, or a directory with {@code
-         * tls.crt}, {@code tls.key} and {@code ca.crt}. The client reads renewed files within 10 s, or after a request
-         * to the cluster has failed.
+         * Sets the client's credentials: either a PEM file containing its certificate, CAs and PKCS #8 key, or a
+         * directory containing {@code tls.crt}, {@code tls.key} and {@code ca.crt}. The client reloads renewed files
+         * within 10 s, or after a request to the cluster fails.
          */
         public Builder credentials(Path path) {
             credentials = path;
             return this;
         }
 
-        /** Sets a bearer token, instead of a certificate. */
+        /** Sets a bearer token to use instead of a client certificate. */
         public Builder token(String value) {
             token = value == null || value.isBlank() ? null : value.strip();
             return this;
         }
 
-        /** Sets a PEM file with the CAs to trust. The default is those of the credentials, or else the JVM's. */
+        /** Sets a PEM file of trusted CAs. Defaults to the CAs in the credentials, or else the JVM's trust store. */
         public Builder ca(Path path) {
             ca = path;
             return this;
         }
 
-        /** Sets the keys that sign calls to services. Without one, a transaction can use only its own databases. */
+        /** Sets the keys that sign calls to services. Without a key, a transaction can use only its own databases. */
         public Builder signingKeys(SigningKeys keys) {
             signingKeys = keys == null ? SigningKeys.parse(null) : keys;
             return this;
         }
 
-        /** Sets where spans go. The default is {@link Tracing#detect}. */
+        /** Sets the tracing implementation. The default is {@link Tracing#detect}. */
         public Builder tracing(Tracing value) {
             tracing = Objects.requireNonNull(value, "tracing");
             return this;

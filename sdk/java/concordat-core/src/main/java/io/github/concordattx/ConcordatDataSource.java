@@ -15,29 +15,30 @@ import java.util.logging.Logger;
 import javax.sql.DataSource;
 
 /**
- * Wraps a pool of connections to PostgreSQL, MariaDB or MySQL. In a run, all its connections share one branch, and
- * their transactions become savepoints. Outside a run, it behaves like the pool. Create one wrapper for each pool.
+ * Wraps a PostgreSQL, MariaDB or MySQL connection pool so that it takes part in transactions. Inside a run, all
+ * connections that a request obtains share one branch, and their transactions become savepoints. Outside a run, the
+ * wrapper behaves like the pool. Create one wrapper per pool.
  *
- * <p>Wrap the pools themselves, underneath any data source that routes or sets a tenant. A class that the library does
- * not know as a pool is refused at its first use in a run, unless {@link #withPlainPool} vouches for it.
+ * <p>Wrap the pool itself, underneath any data source that routes statements or selects a tenant. If the library does
+ * not recognize the class as a pool, its first use in a run fails unless you enable {@link #withPlainPool}.
  */
 public final class ConcordatDataSource implements DataSource {
     final Pool pool;
     private final boolean strict;
 
     /**
-     * Wraps the pool of a database that has one participant.
+     * Wraps the pool of a database that is registered as a single participant.
      *
-     * @throws IllegalArgumentException if the pool's URL names a database that cannot take part, such as H2 or Oracle,
-     *     or if the pool belongs to JTA, as Atomikos's does, and Agroal in Quarkus or WildFly
+     * @throws IllegalArgumentException if the pool's URL names an unsupported database, such as H2 or Oracle, or if the
+     *     pool is managed by JTA, such as Atomikos, or Agroal in Quarkus or WildFly
      */
     public ConcordatDataSource(DataSource pool) {
         this(new Pool(checkSupported(Objects.requireNonNull(pool, "pool")), null, false), false);
     }
 
     /**
-     * Like the constructor, but accepts any URL. It is for {@link TestMode}, which works with databases such as H2. In any
-     * other run, a database that cannot take part is refused at its first use.
+     * Wraps a pool without checking its URL. Use this with {@link TestMode}, which also supports databases such as H2.
+     * Outside test mode, an unsupported database is rejected the first time that a run uses it.
      */
     public static ConcordatDataSource ofAnyDatabase(DataSource pool) {
         return new ConcordatDataSource(new Pool(Objects.requireNonNull(pool, "pool"), null, false), false);
@@ -66,7 +67,11 @@ public final class ConcordatDataSource implements DataSource {
         this.strict = strict;
     }
 
-    /** Returns a wrapper for one of the database's several participants: 1 to 64 of [a-z0-9-], or null for the only one. */
+    /**
+     * Returns a wrapper that uses the given participant, for a database that is registered under several names.
+     *
+     * @param name 1 to 64 characters from {@code [a-z0-9-]}, or null if the database has only one participant
+     */
     public ConcordatDataSource withParticipant(String name) {
         if (name != null && !Receipt.isParticipant(name)) {
             throw new IllegalArgumentException("participant must be 1 to 64 of [a-z0-9-], not \"" + name + "\"");
@@ -75,14 +80,18 @@ public final class ConcordatDataSource implements DataSource {
     }
 
     /**
-     * Returns a wrapper that refuses statements which may have lost their transaction: those that are neither in a run,
-     * nor in a request without a transaction, nor in {@link Concordat#outside}.
+     * Returns a wrapper with strict mode turned on or off. Strict mode catches code that has lost its transaction
+     * context. It allows statements only in a run, in a request that arrived without a transaction, or in
+     * {@link Concordat#outside}.
      */
     public ConcordatDataSource withStrict(boolean on) {
         return new ConcordatDataSource(pool, on);
     }
 
-    /** Returns a wrapper that trusts all connections of the pool to have the same database, user and settings. */
+    /**
+     * Returns a wrapper that accepts an unrecognized pool class. Enable this only if all of the pool's connections use
+     * the same database, user and settings.
+     */
     public ConcordatDataSource withPlainPool(boolean on) {
         return new ConcordatDataSource(pool.withPlain(on), strict);
     }
@@ -92,7 +101,10 @@ public final class ConcordatDataSource implements DataSource {
         return ConnectionHandle.open(pool, strict);
     }
 
-    /** Returns a connection that cannot take part. So this fails in a run, and if the data source is strict. */
+    /**
+     * Returns a connection that cannot take part in transactions. In a run or on a strict data source, this method
+     * fails unless it is called as {@link Concordat#outside outside work}.
+     */
     @Override
     public Connection getConnection(String username, String password) throws SQLException {
         if (!Context.isOutside() && (strict || Context.current() != null)) {

@@ -1,13 +1,14 @@
 package io.github.concordattx;
 
 /**
- * The exceptions of this library. After all but {@link UnknownOutcome} and {@link AlreadyCommitted}, nothing was
- * committed. JDBC methods throw them as the cause of an {@code SQLException}.
+ * The base class of this library's exceptions. Every subclass except {@link UnknownOutcome} and
+ * {@link AlreadyCommitted} means that the transaction did not commit. JDBC methods wrap these exceptions in an
+ * {@code SQLException}.
  *
- * <p>The <a href="https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md">page of errors</a>
- * has the cause and remedy of each message.
+ * <p>The <a href="https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md">error reference</a>
+ * gives the cause and remedy for each message.
  *
- * <p>An application may construct them for its own tests. In each constructor, the id and the cause may be null.
+ * <p>The constructors are public for use in application tests. The id and the cause may be null.
  */
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
@@ -24,7 +25,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return id;
     }
 
-    /** Sets a sentence that follows the message, such as why the transaction was not retried. */
+    /** Sets a sentence to append to the message, for example to explain why the transaction was not retried. */
     public void setNote(String sentence) {
         note = sentence;
     }
@@ -35,8 +36,9 @@ public abstract sealed class ConcordatException extends RuntimeException {
     }
 
     /**
-     * A lock timeout, deadlock, serialization failure or lost hold, or a run that the cluster has refused, as after a
-     * database's failover. A caller gets this when no retry is left.
+     * The run failed in a way that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost hold,
+     * or a refusal by the cluster, for example after a database failover. A caller sees this exception only when no
+     * retries remain.
      */
     public static final class Conflict extends ConcordatException {
         private final String participant;
@@ -46,7 +48,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
             this.participant = participant;
         }
 
-        /** Returns the participant because of which the cluster has refused the run, or the empty string. */
+        /** Returns the participant that caused the cluster to refuse the run, or the empty string. */
         public String participant() {
             return participant;
         }
@@ -59,21 +61,21 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
     }
 
-    /** A call succeeded without valid receipts, so the service may have committed its work alone. */
+    /** A call succeeded without valid receipts, so the service may have committed its work outside the transaction. */
     public static final class MissingReceipt extends ConcordatException {
         public MissingReceipt(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
-    /** Something else forbids the commit, such as the timeout. The message says what. */
+    /** The run cannot commit for a reason that no other subclass covers, such as a timeout. See the message. */
     public static final class RollbackOnly extends ConcordatException {
         public RollbackOnly(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
-    /** The cluster has logged ABORT. */
+    /** The cluster decided to abort the transaction. */
     public static final class Aborted extends ConcordatException {
         private final String code;
         private final String participant;
@@ -87,7 +89,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
             this.participant = participant;
         }
 
-        /** Returns the code of the reason, such as {@code CONDITION}. */
+        /** Returns the reason code, such as {@code CONDITION}. */
         public String code() {
             return code;
         }
@@ -98,14 +100,17 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
     }
 
-    /** Another call has committed the chosen id. This call has changed nothing. */
+    /** A transaction with the chosen id has already committed. This call changed nothing. */
     public static final class AlreadyCommitted extends ConcordatException {
         public AlreadyCommitted(String id) {
             super(id, "another call has committed this id", null);
         }
     }
 
-    /** The transaction commits or rolls back completely, and {@link Concordat#get} tells which; but see {@link #reason}. */
+    /**
+     * The caller could not determine whether the transaction committed. If {@link #reason} is null, the transaction
+     * still commits or rolls back atomically, and you can look up the outcome with {@link Concordat#get}.
+     */
     public static final class UnknownOutcome extends ConcordatException {
         private final String reason;
 
@@ -115,13 +120,13 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
 
         /**
-         * Returns null, unless only the data can tell what has happened:
+         * Returns null if the cluster can report the outcome. Any other value means that you must inspect the data:
          *
          * <ul>
-         *   <li>A reason that starts with {@code HEURISTIC}: a database has lost a branch, or somebody has settled one by
-         *       hand. The work may be done in part, and an operator must check it.
-         *   <li>{@code ONE_PHASE}: the answer to a {@link Transaction#onePhaseCommit one-phase commit} was lost, and the
-         *       cluster has no record of it.
+         *   <li>A reason that starts with {@code HEURISTIC}: a database lost a branch, or a branch was settled by hand.
+         *       The transaction may have partially committed, and an operator must check it.
+         *   <li>{@code ONE_PHASE}: the response to a {@link Transaction#onePhaseCommit one-phase commit} was lost. The
+         *       cluster keeps no record of such commits.
          * </ul>
          */
         public String reason() {
@@ -129,7 +134,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
     }
 
-    /** The work needs a transaction, and the thread has none or its request has ended. */
+    /** The operation requires a transaction, but the thread is not in one or its request has already ended. */
     public static final class NoTransaction extends ConcordatException {
         public NoTransaction(String id, String message) {
             super(id, message, null);

@@ -5,24 +5,26 @@ import java.util.ServiceLoader;
 import java.util.function.Consumer;
 
 /**
- * Lets a framework fit the state that it binds to a thread, such as a persistence context, into a caller's runs. The
- * library finds hooks with {@link ServiceLoader}, so that no client can be built without them.
+ * Lets a framework manage its thread-bound state, such as a persistence context, around each run of a caller. Hooks are
+ * discovered with {@link ServiceLoader}, so they apply to every client, however it was built.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
 public interface FrameworkHook {
     /**
-     * Returns why a transaction that begins on this thread now cannot be retried safely, and what to do about it. The
-     * transaction then has one run.
+     * Checks whether a transaction that starts now on this thread can be retried safely. If not, returns a message with
+     * the reason and the remedy, and the transaction runs only once.
      */
     Optional<String> obstacleToRetry();
 
-    /** Calls the function of one run, inside that run. An exception rolls the run back. */
+    /** Invokes the transaction function. This is called inside each run, and an exception rolls the run back. */
     <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E;
 
     /**
-     * Outside a run, lets a callback wait for the framework's transaction on this thread, and returns false if there is
-     * none. The callback gets {@link Outcome#ABORT} also if only a savepoint around this call was rolled back.
+     * Defers a callback registered outside a run until the framework's transaction on this thread completes. The
+     * callback receives {@link Outcome#ABORT} if that transaction or an enclosing savepoint was rolled back.
+     *
+     * @return false if the framework has no transaction on this thread
      */
     default boolean followLocalTransaction(Consumer<Outcome> callback) {
         return false;

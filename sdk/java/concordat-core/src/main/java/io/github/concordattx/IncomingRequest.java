@@ -4,9 +4,9 @@ import io.github.concordattx.internal.request.Joined;
 import io.github.concordattx.internal.wire.ServiceReply;
 
 /**
- * A request that takes part in its caller's transaction. The adapter of a server gets it from {@link Service#join},
- * runs the handler through {@link #run}, and calls {@link #finish} before it sends the first byte of the response, also
- * after an exception. {@link io.github.concordattx.servlet.ConcordatFilter} is such an adapter.
+ * A request that takes part in its caller's transaction. A server adapter obtains it from {@link Service#join} and
+ * invokes the handler through {@link #run}. The adapter must then call {@link #finish} before sending the first byte of
+ * the response, even if the handler throws. See {@link io.github.concordattx.servlet.ConcordatFilter} for an example.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
@@ -14,12 +14,13 @@ public final class IncomingRequest {
     private final Joined incoming;
 
     /**
-     * What the adapter must send.
+     * The response that the adapter must send.
      *
-     * @param receipts the value of the header {@link OutgoingCall#RECEIPTS}, or null for no header. Send it with {@code
-     *     Cache-Control: no-store} instead of the handler's value, because a response may show data that never commits
+     * @param receipts the value of the {@link OutgoingCall#RECEIPTS} header, or null to omit it. When you send it, also
+     *     replace the handler's cache header with {@code Cache-Control: no-store}, because the response may contain
+     *     data that never commits
      * @param status the HTTP status
-     * @param text null to send the handler's response; otherwise the plain text that replaces it
+     * @param text a plain-text body that replaces the handler's response, or null to send the handler's response
      */
     public record Reply(String receipts, int status, String text) {}
 
@@ -32,21 +33,24 @@ public final class IncomingRequest {
         incoming.run(handler);
     }
 
-    /** Reports the pattern that the framework's router has matched, so that a warning is logged once for each. */
+    /** Records the route pattern that the framework matched, so that warnings are logged only once per route. */
     public void matched(String routePattern) {
         incoming.matched(routePattern);
     }
 
-    /** Reports an exception that the framework has caught. None of the request's writes then commit, whatever its status. */
+    /**
+     * Reports an exception that the framework caught. The request's writes are then rolled back, regardless of the
+     * response status.
+     */
     public void handlerFailed(Throwable error) {
         incoming.handlerFailed(error);
     }
 
     /**
-     * Prepares or holds the request's work if its status is below 400, and otherwise undoes its writes. Later statements and
-     * calls of the handler fail. Call it exactly once.
+     * Prepares or holds the request's work if the status is below 400, and otherwise rolls back its writes. Any later
+     * statement or call by the handler fails. Call this method exactly once.
      *
-     * @param status the status of the handler's response, or 0 if it has thrown an exception and has no response
+     * @param status the handler's response status, or 0 if the handler threw an exception without responding
      */
     public Reply finish(int status) {
         return toPublic(incoming.finish(status));

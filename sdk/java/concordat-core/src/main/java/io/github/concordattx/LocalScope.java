@@ -5,8 +5,9 @@ import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
 
 /**
- * The extent of a local transaction or savepoint inside a run. A wrapped data source tracks its own. The adapter of a
- * transaction manager needs this class, because such a transaction may begin long before it takes a connection.
+ * Tracks the calls and callbacks made within a local transaction or savepoint inside a run. A wrapped data source does
+ * this automatically. Transaction manager adapters need this class because a managed transaction may begin long before
+ * it acquires a connection.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
@@ -17,16 +18,16 @@ public final class LocalScope {
         this.scope = scope;
     }
 
-    /** Begins a scope on this thread, or returns null outside a run. A scope that commits needs no further call. */
+    /** Begins a scope on this thread, or returns null outside a run. Only a rollback needs to be reported. */
     public static LocalScope begin() {
         Request request = Context.currentRequest();
         return request == null ? null : new LocalScope(request.effects.beginScope());
     }
 
     /**
-     * Reports a rollback. The {@link Concordat#afterCommit} callbacks of the scope are dropped, and those of
-     * {@link Concordat#afterRollback} will run. If one of its calls has written, or it has added a payload, the request
-     * can no longer succeed, because that work would still commit.
+     * Reports that the scope rolled back. Its {@link Concordat#afterCommit} callbacks are discarded, and its
+     * {@link Concordat#afterRollback} callbacks will run. If the scope added a payload or called a service that wrote,
+     * the request can no longer succeed, because a local rollback cannot undo that work.
      */
     public void rolledBack() {
         scope.rolledBack();

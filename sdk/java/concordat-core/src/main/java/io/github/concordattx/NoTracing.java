@@ -2,7 +2,7 @@ package io.github.concordattx;
 
 import java.util.Map;
 
-/** See {@link Tracing#none}. It is its own span. */
+/** The no-op implementation behind {@link Tracing#none}. The same object serves as every span. */
 final class NoTracing implements Tracing, Tracing.Span {
     @Override
     public Span start(String name, Transport.Headers incoming) {

@@ -21,13 +21,16 @@ public final class OpenTelemetryTracing implements Tracing {
         this.instance = instance;
     }
 
-    /** Returns tracing through an instance that is not the global one. */
+    /** Returns tracing that uses the given OpenTelemetry instance instead of the global one. */
     public static Tracing of(OpenTelemetry instance) {
         Objects.requireNonNull(instance, "instance");
         return new OpenTelemetryTracing(() -> instance);
     }
 
-    /** Asks at each use: {@code get()} installs a no-op instance if it comes before the application's own setup. */
+    /**
+     * Looks up the global instance on each use. Calling {@code GlobalOpenTelemetry.get()} before the application has
+     * configured OpenTelemetry would install a no-op instance.
+     */
     static Tracing global() {
         return new OpenTelemetryTracing(GlobalOpenTelemetry::get);
     }

@@ -10,9 +10,9 @@ import java.util.Collection;
 import java.util.Map;
 
 /**
- * One call to a service. The adapter of an HTTP client begins it on the application's thread, and gives it a {@link
- * Transport}. The library signs the request, follows redirects, finds held transactions and collects the receipts.
- * If the client streams the body of a response, the adapter must also report errors to {@link #bodyFailed}.
+ * A call to a service. An HTTP client adapter begins the call on the application's thread and supplies a
+ * {@link Transport}. The library signs the request, follows redirects, locates held transactions and collects the
+ * receipts. If the client streams response bodies, the adapter must also report read errors to {@link #bodyFailed}.
  *
  * <pre>{@code
  * try (OutgoingCall call = OutgoingCall.begin()) {
@@ -35,18 +35,20 @@ public final class OutgoingCall implements AutoCloseable {
     }
 
     /**
-     * Tells the library that the application has wrapped an HTTP client. An adapter calls it when it wraps one, because
-     * a service that has wrapped neither a data source nor a client fails the requests that should write.
+     * Records that the application has wrapped an HTTP client. Adapters must call this when they wrap one. A service
+     * that has wrapped neither a data source nor a client is considered misconfigured, and fails requests that are
+     * expected to write.
      */
     public static void registerClient() {
         Admission.HAS_WRAPPED.set(true);
     }
 
     /**
-     * Begins a call, or returns null if it takes no part: outside a run, and in {@link TestMode}. Then remove a
-     * header that the application has copied from its own request, because no caller would commit that call's work.
+     * Begins a call, or returns null outside a run and in {@link TestMode}. If the result is null, remove any
+     * transaction header that the application copied from an incoming request. Otherwise the service would prepare work
+     * that is never committed.
      *
-     * @throws ConcordatException if the run cannot commit any more, or the request has ended
+     * @throws ConcordatException if the run can no longer commit, or the request has ended
      */
     public static OutgoingCall begin() {
         Call call = Call.begin();
@@ -54,30 +56,31 @@ public final class OutgoingCall implements AutoCloseable {
     }
 
     /**
-     * Returns a value of the request header, for an adapter that cannot be sure that the request will pass {@link
-     * #send}. If it does not, the header keeps the service from committing alone, and the open call fails the run.
+     * Returns a transaction header value for adapters that cannot guarantee that the request goes through
+     * {@link #send}. If the request bypasses that method, the header prevents the service from committing on its own,
+     * and the unfinished call fails the run.
      */
     public String fallbackHeader(String method) {
         return call.fallbackHeader(method);
     }
 
-    /** Returns whether the call asks its service to hold. It may then need several requests to find one replica. */
+    /** Returns whether the call asks the service for a hold. Reaching the right replica may take several requests. */
     public boolean isHolding() {
         return call.isHolding();
     }
 
-    /** Returns whether the run is serializable. Then even a failed call must not hide a redirect from the library. */
+    /** Returns whether the run is serializable. If so, the library must see every redirect, even in a failed call. */
     public boolean isSerializable() {
         return call.isSerializable();
     }
 
     /**
-     * Sends the call, and returns the response for the application. Call it once, on any thread that may block.
+     * Sends the call and returns the response for the application. Call this once, on any thread that may block.
      *
      * @param method the HTTP method, in upper case
      * @param headers the application's headers
-     * @throws ConcordatException if the response forbids the commit
-     * @throws IOException if there was no response. The call leaves nothing, and the run may continue
+     * @throws ConcordatException if the response means that the run cannot commit
+     * @throws IOException if no response arrived. The call's work will not commit, and the run may continue
      */
     public <R> R send(URI uri, String method, Map<String, ? extends Collection<String>> headers, Transport<R> transport)
             throws IOException {
@@ -85,15 +88,16 @@ public final class OutgoingCall implements AutoCloseable {
     }
 
     /**
-     * Reports a transport error in the body of the response that {@link #send} returns. If the call has written, the run
-     * becomes rollback-only: the application takes the call as not done and may retry it, but its writes would commit.
-     * Any thread may call this, also after {@link #close}. Closing a body early is no error.
+     * Reports a transport error while reading the response body. If the service wrote anything, the run becomes
+     * rollback-only: the application considers the call failed and may repeat it, yet the original writes would commit.
+     *
+     * <p>Any thread may call this method, even after {@link #close}. Closing a body early is not an error.
      */
     public void bodyFailed(Throwable error) {
         call.bodyFailed(error);
     }
 
-    /** Ends the call. If {@link #send} has not returned yet, the call leaves nothing. It never blocks. */
+    /** Ends the call without blocking. If {@link #send} has not returned yet, the call's work will not commit. */
     @Override
     public void close() {
         call.close();

@@ -5,20 +5,21 @@ import java.time.Duration;
 import java.util.Objects;
 
 /**
- * How a route of a service takes part in the transactions of its callers. Start from {@link #ACCEPT}. A route without
- * such options refuses transactions with status 403.
+ * Options that control how a route takes part in its callers' transactions. Start from {@link #ACCEPT}. A route without
+ * options refuses transactions with status 403.
  *
- * @param incoming whether the route joins them
- * @param isolation the isolation level in the service's own databases. Only a route with SERIALIZABLE joins a
- *     serializable transaction. Ordinary requests keep their level, so in PostgreSQL, move every writer of the route's
- *     tables to SERIALIZABLE before you declare it. See {@link Transaction#isolation}
- * @param maxTimeout the longest that a caller can make the route hold locks: 1 ms to 60 s
- * @param independent whether a request may run beside other work of its transaction in the same database, as when two
- *     services share one. It is like calling {@link Concordat#independentCalls} first in the handler, and has the same
- *     risks. The other work must declare it too. Such a route fails a serializable transaction
+ * @param incoming whether the route joins incoming transactions
+ * @param isolation the isolation level in the service's own databases. Only a SERIALIZABLE route can join a
+ *     serializable transaction. Requests without a transaction keep their usual level, so in PostgreSQL, first move all
+ *     code that writes the route's tables to SERIALIZABLE. See {@link Transaction#isolation}
+ * @param maxTimeout the longest time for which a caller can make the route hold locks, from 1 ms to 60 s
+ * @param independent whether a request may share a database with other branches of its transaction, for example when
+ *     two services use the same database. This is equivalent to calling {@link Concordat#independentCalls} at the start
+ *     of the handler, and carries the same risks. The other branches must be independent too. A serializable
+ *     transaction that calls such a route fails
  */
 public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout, boolean independent) {
-    /** Accepts transactions of up to 60 s. */
+    /** Accepts transactions, and limits their timeout to 60 s. */
     public static final Route ACCEPT =
             new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT), false);
 
@@ -26,11 +27,11 @@ public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout,
     public enum Incoming {
         /** Joins a verified transaction, and also serves requests without one. */
         ACCEPT,
-        /** Joins a verified transaction, and answers 400 without one. */
+        /** Joins a verified transaction, and rejects requests without one with status 400. */
         REQUIRE,
         /**
-         * Serves every request as if it had no transaction, so its work commits at once. It is for a route that only
-         * handles a gateway's subrequests, such as those of nginx's auth_request, which carry a copy of the header.
+         * Ignores the transaction header, so the request's work commits immediately. Use this for a route that only
+         * handles gateway subrequests, such as nginx's auth_request, which carry a copy of the header.
          */
         IGNORE
     }

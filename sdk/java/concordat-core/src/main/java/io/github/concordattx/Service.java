@@ -10,10 +10,10 @@ import java.util.Objects;
 import java.util.Optional;
 
 /**
- * An application that joins the transactions of its callers. Create one for each server, and give it to {@link
- * io.github.concordattx.servlet.ConcordatFilter}; the Spring Boot starter does both.
+ * Lets an application join its callers' transactions. Create one instance per server and pass it to
+ * {@link io.github.concordattx.servlet.ConcordatFilter}. The Spring Boot starter does both for you.
  *
- * <p>The adapter of another server calls {@link #endHold} before authentication, and {@link #join} after it.
+ * <p>An adapter for another kind of server calls {@link #endHold} before authentication and {@link #join} after it.
  */
 public final class Service {
     private final Admission admission;
@@ -42,7 +42,7 @@ public final class Service {
     }
 
     /**
-     * The library has answered a request itself, and the handler must not run.
+     * Signals that the library has produced the response itself, so the handler must not run.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
@@ -56,8 +56,8 @@ public final class Service {
         }
 
         /**
-         * Returns the response. With status 421 or 429, first read the request's body: a client that is still sending
-         * could otherwise miss the response, which tells it to send the request again.
+         * Returns the response to send. For status 421 or 429, drain the request body first. These statuses ask the
+         * client to resend the request, and a client that is still uploading could miss them.
          */
         public IncomingRequest.Reply reply() {
             return reply;
@@ -65,18 +65,19 @@ public final class Service {
     }
 
     /**
-     * Verifies a request's transaction, and joins it. This may wait for an earlier call of the same transaction.
+     * Verifies a request's transaction header and joins the transaction. This method may block until an earlier call in
+     * the same transaction has finished.
      *
-     * <p>Hide the header {@link OutgoingCall#TRANSACTION} from the handler. If that passed it on with the other headers,
-     * the next service would prepare work that nobody commits.
+     * <p>Hide the {@link OutgoingCall#TRANSACTION} header from the handler. If the handler forwarded it along with its
+     * other headers, the next service would prepare work that is never committed.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      *
-     * @param route null if the request's route takes no part
-     * @param method the HTTP method as the caller has sent it, in upper case
-     * @param path the path of the URL as it was sent. With a segment "." or "..", a transaction is refused
-     * @return null if the request has no transaction, or its route ignores it. Run its handler through {@link
-     *     Concordat#outside}
+     * @param route the route's options, or null if the route does not take part in transactions
+     * @param method the HTTP method that the caller sent, in upper case
+     * @param path the raw URL path. The transaction is refused if the path contains a "." or ".." segment
+     * @return null if the request carries no transaction or its route ignores it. In that case, invoke the handler
+     *     through {@link Concordat#outside}
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         try {
@@ -88,12 +89,14 @@ public final class Service {
     }
 
     /**
-     * Answers the request with which a caller prepares or rolls back a held transaction, and does nothing for any other.
-     * Its signature authorizes it. It is an OPTIONS request, which security and CORS middleware often reject.
+     * Handles a caller's request to prepare or roll back a hold, and does nothing for other requests. The request is
+     * authorized by its signature. Call this method before security and CORS middleware, which often reject OPTIONS
+     * requests such as this one.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      *
-     * @param route as for {@link #join}. It need not take part, because the hold may belong to that of another method
+     * @param route as for {@link #join}. It may be null, because the hold may have begun on a route for another HTTP
+     *     method
      */
     public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
         try {
@@ -104,16 +107,17 @@ public final class Service {
     }
 
     /**
-     * Begins a graceful stop: takes no new holds, and waits for at most this long until the open ones have ended. Call
-     * it while the server still accepts requests, because their callers must reach them.
+     * Begins a graceful shutdown: refuses new holds, and waits up to {@code limit} for the open holds to end. Call this
+     * while the server still accepts requests, because callers must be able to reach their holds.
      */
     public void drain(Duration limit) {
         admission.drain(limit);
     }
 
     /**
-     * Ends a graceful stop: rolls back the remaining holds, and waits until all after-commit callbacks have run or were
-     * dropped. Call it after the last request and before the pools close. An interrupt ends the waiting.
+     * Completes a graceful shutdown: rolls back the remaining holds, and waits until all after-commit callbacks have
+     * run or been discarded. Call this after the last request and before closing the pools. Interrupting the thread
+     * ends the wait.
      */
     public void stop() {
         admission.stop();
@@ -138,8 +142,8 @@ public final class Service {
         }
 
         /**
-         * Sets whether {@link #build} fails without a signing key, as it does by default. Turn that off if no
-         * route takes part. A service without a key refuses every transaction, and serves all other requests.
+         * Sets whether {@link #build} fails without a signing key. The default is true; turn it off if no route takes
+         * part in transactions. A service without a key refuses every transaction, but serves all other requests.
          */
         public Builder requireKey(boolean on) {
             requireKey = on;
@@ -156,10 +160,10 @@ public final class Service {
         }
 
         /**
-         * Sets the name, which a service needs to {@link Transaction#hold hold}. It must be the same in all replicas, and
-         * differ from that of every other service.
+         * Sets the service name, which is required for {@link Transaction#hold holds}. All replicas must use the same
+         * name, and no other service may use it.
          *
-         * @param value 1 to 64 of {@code [A-Za-z0-9._-]}, or null for none
+         * @param value 1 to 64 characters from {@code [A-Za-z0-9._-]}, or null for no name
          */
         public Builder name(String value) {
             if (value != null && !value.matches(Ticket.NAME)) {
@@ -171,8 +175,8 @@ public final class Service {
         }
 
         /**
-         * Limits the connections of each pool that are held between calls; 0 turns holding off. The default is three
-         * quarters of the pool's size, or 8 if that is unlimited or unknown.
+         * Limits how many connections per pool can be held between calls. Zero disables holds. The default is three
+         * quarters of the pool size, or 8 if the size is unlimited or unknown.
          */
         public Builder maxHolds(int limit) {
             if (limit < 0) {
@@ -183,8 +187,8 @@ public final class Service {
         }
 
         /**
-         * Tells how many requests the server can run at once, so that each hold keeps a thread for its next call. The
-         * default is 200, as in Tomcat. With virtual threads, pass {@link Integer#MAX_VALUE}.
+         * Declares how many requests the server can handle concurrently, so that each hold can reserve a thread for its
+         * next call. The default is 200, as in Tomcat. With virtual threads, pass {@link Integer#MAX_VALUE}.
          */
         public Builder threads(int count) {
             if (count < 1) {
@@ -194,17 +198,17 @@ public final class Service {
             return this;
         }
 
-        /** Sets where spans go. The default is {@link Tracing#detect}. */
+        /** Sets the tracing implementation. The default is {@link Tracing#detect}. */
         public Builder tracing(Tracing value) {
             tracing = Objects.requireNonNull(value, "tracing");
             return this;
         }
 
         /**
-         * Returns the service.
+         * Builds the service.
          *
-         * @throws IllegalStateException if the service has no signing key; or if {@link #maxHolds} is above 0, but it has
-         *     no name or a single thread
+         * @throws IllegalStateException if a required signing key is missing, or if {@link #maxHolds} is positive but
+         *     the service has no name or only one thread
          */
         public Service build() {
             return new Service(this);

@@ -3,10 +3,10 @@ package io.github.concordattx;
 import io.github.concordattx.internal.wire.Keys;
 
 /**
- * The secret keys that callers and services share. The sender of a transaction header decides whether a request's
- * writes commit, so a service joins only transactions that are signed with one of these.
+ * The secret keys shared by callers and services. The sender of a transaction header controls whether the request's
+ * writes commit, so a service joins only transactions signed with one of these keys.
  *
- * <p>The first key signs requests, and every key verifies them, which allows rotation.
+ * <p>To allow key rotation, requests are signed with the first key and verified against all keys.
  */
 public final class SigningKeys {
     final Keys keys;
@@ -15,16 +15,16 @@ public final class SigningKeys {
         this.keys = keys;
     }
 
-    /** Returns the keys in {@code CONCORDAT_SIGNING_KEYS}, as {@link #parse} does. */
+    /** Reads the keys from {@code CONCORDAT_SIGNING_KEYS}, in the format that {@link #parse} accepts. */
     public static SigningKeys fromEnvironment() {
         return parse(System.getenv(Keys.VARIABLE));
     }
 
     /**
-     * Parses keys that are separated by commas. Null or a blank text means no key: a service then refuses every
-     * transaction, and a caller can use only its own databases.
+     * Parses a comma-separated list of keys. A null or blank string yields no keys, in which case a service refuses
+     * every transaction and a caller can use only its own databases.
      *
-     * @throws IllegalArgumentException unless each key is at least 32 printable ASCII characters
+     * @throws IllegalArgumentException unless every key consists of at least 32 printable ASCII characters
      */
     public static SigningKeys parse(String text) {
         return new SigningKeys(Keys.parse(text));

@@ -5,14 +5,14 @@ import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 
 /**
- * Runs transactions in tests, without a cluster, agent or key, on any database that has savepoints.
+ * Runs transactions in tests without a cluster, agent or signing key, on any database that supports savepoints.
  *
- * <p>A run is an ordinary transaction in each wrapped data source, or a savepoint if the test has a transaction open on
- * the connection. Calls carry no header and need no receipts, so they can go to mocks. <b>Nothing is atomic across
- * databases or services</b>, so never use it in production.
+ * <p>A run becomes an ordinary transaction in each wrapped data source, or a savepoint if the test has already opened a
+ * transaction on the connection. Calls carry no header and need no receipts, so they can go to mocks. <b>Nothing is
+ * atomic across databases or services</b>, so never use test mode in production.
  *
- * <p>A request of a test client such as MockMvc joins the run in which it is made. docs/guides/testing.md says how the
- * mode differs from production.
+ * <p>A request sent through a test client such as MockMvc joins the enclosing run. See docs/guides/testing.md for the
+ * differences from production.
  */
 public final class TestMode {
     /** A payload of a committed transaction. */
@@ -29,19 +29,19 @@ public final class TestMode {
     }
 
     /**
-     * Sets whether every transaction that may retry does so once: its first run is rolled back after the function
-     * returns. That exposes side effects, which would otherwise be repeated only under load.
+     * Sets whether to force one retry of every retryable transaction, by rolling back its first run after the function
+     * returns. This exposes side effects that would otherwise be repeated only under load.
      */
     public void forceRetry(boolean on) {
         coordinator.forceRetry(on);
     }
 
-    /** Returns the payloads that have committed, in order. No participant has received them. */
+    /** Returns the committed payloads in order. Test mode records payloads without sending them to participants. */
     public List<Payload> payloads() {
         return List.copyOf(payloads);
     }
 
-    /** Forgets the payloads and the committed ids, and forces no more retries. */
+    /** Clears the recorded payloads and committed ids, and turns off forced retries. */
     public void reset() {
         coordinator.reset();
         payloads.clear();

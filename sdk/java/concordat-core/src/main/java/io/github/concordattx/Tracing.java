@@ -2,9 +2,9 @@ package io.github.concordattx;
 
 import java.util.Map;
 
-/** Connects the library to a tracer, so that one trace runs from the caller through services and nodes to the agents. */
+/** Connects the library to a tracer, so that a single trace covers the caller, services, nodes and agents. */
 public interface Tracing {
-    /** Returns tracing through OpenTelemetry's global instance if its API is on the class path, and otherwise none. */
+    /** Uses OpenTelemetry's global instance if its API is on the class path, and otherwise disables tracing. */
     static Tracing detect() {
         try {
             Class.forName("io.opentelemetry.api.OpenTelemetry", false, Tracing.class.getClassLoader());
@@ -20,18 +20,18 @@ public interface Tracing {
     }
 
     /**
-     * Starts a span. Its parent is this thread's current span, or else the one that the headers name.
+     * Starts a span. Its parent is this thread's current span or, if there is none, the span in the headers.
      *
-     * @param incoming the headers of the request that the span serves, or null
+     * @param incoming the headers of the request being served, or null
      */
     Span start(String name, Transport.Headers incoming);
 
-    /** Returns the headers that carry this thread's current span to another process. Without a span there are none. */
+    /** Returns the headers that propagate this thread's current span, or an empty map if there is no span. */
     Map<String, String> headers();
 
     /** A span that has started. */
     interface Span {
-        /** Runs work with this span as the current one. Any thread may call it, also after the end. */
+        /** Runs work with this span as the current span. Any thread may call this, even after the span has ended. */
         <T, E extends Throwable> T call(Work<T, E> work) throws E;
 
         /** Sets an attribute, whose value is a String or an Integer. */

@@ -13,7 +13,7 @@ import java.util.Map;
 import java.util.Objects;
 
 /**
- * The options of a transaction, and the methods that run it. It is immutable, and may be used any number of times.
+ * Configures and runs a transaction. Instances are immutable and reusable; setting an option returns a copy.
  *
  * <pre>{@code
  * concordat.transaction().id("order-" + number).run(() -> {
@@ -32,10 +32,11 @@ public final class Transaction {
     }
 
     /**
-     * Chooses the id as an idempotency key: the transaction commits at most once, however often it is called.
+     * Sets the transaction id, which acts as an idempotency key: the transaction commits at most once, no matter how
+     * often it is invoked.
      *
-     * @param id 1 to 48 of {@code [A-Za-z0-9._-]}, not only dots. It must start with the client's id prefix, if its
-     *     grant has one
+     * @param id 1 to 48 characters from {@code [A-Za-z0-9._-]}, not all of them dots. If the client's grant specifies
+     *     an id prefix, the id must start with it
      */
     public Transaction id(String id) {
         return new Transaction(
@@ -51,7 +52,10 @@ public final class Transaction {
                         options.onePhaseCommit()));
     }
 
-    /** Limits one run: 1 ms to 60 s, and 10 s by default. A run that exceeds it is rolled back and not retried. */
+    /**
+     * Sets the time limit for each run, from 1 ms to 60 s. The default is 10 s. A run that exceeds the limit is rolled
+     * back and not retried.
+     */
     public Transaction timeout(Duration limit) {
         return new Transaction(
                 coordinator,
@@ -66,7 +70,7 @@ public final class Transaction {
                         options.onePhaseCommit()));
     }
 
-    /** Limits all runs together, and the wait for the cluster. The default is 30 s. */
+    /** Sets the total time limit, including retries and waiting for the cluster. The default is 30 s. */
     public Transaction deadline(Duration limit) {
         if (limit.toMillis() < 1) {
             throw new IllegalArgumentException("deadline must be at least 1 ms, not " + limit);
@@ -84,7 +88,10 @@ public final class Transaction {
                         options.onePhaseCommit()));
     }
 
-    /** Limits the retries after a conflict; 0 means one run. By default, only the deadline limits them. */
+    /**
+     * Limits the number of retries after a conflict. Zero disables retries. By default, the transaction retries until
+     * its deadline.
+     */
     public Transaction maxRetries(int limit) {
         if (limit < 0) {
             throw new IllegalArgumentException("maxRetries must be at least 0, not " + limit);
@@ -103,8 +110,8 @@ public final class Transaction {
     }
 
     /**
-     * Names this kind of transaction, for the console and for traces. The client also learns for each name whether it
-     * deadlocks, and then shortens its waits for locks. The default is the place of the function in the source.
+     * Names this kind of transaction in the console and in traces. The client also tracks which names tend to deadlock,
+     * and shortens their lock timeouts. The default name is the function's location in the source code.
      */
     public Transaction name(String name) {
         Objects.requireNonNull(name, "name");
@@ -122,15 +129,16 @@ public final class Transaction {
     }
 
     /**
-     * Sets the isolation level in the caller's own databases. A service sets that of its {@link Route}.
+     * Sets the isolation level in the caller's own databases. A service sets its level on its {@link Route}.
      *
-     * <p>{@link Isolation#SERIALIZABLE} makes the transaction serializable across all its databases, together with all
-     * others that ask for it. Every route that it calls must declare that level too.
-     * Such a transaction has more conflicts, which are retried, and what the function has read is
-     * valid only once the transaction has succeeded. To go on after a failed call, or to call one
-     * database twice, it needs {@link #hold}. Payloads, independent calls and read replicas fail with {@link
-     * ConcordatException.RollbackOnly}, and so does a nested function that asks for this level in a weaker transaction.
-     * docs/guides/isolation.md says what holds.
+     * <p>{@link Isolation#SERIALIZABLE} makes the transaction serializable across all its databases, with respect to
+     * other serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and
+     * retries, and rely on what the function read only after the transaction has succeeded.
+     *
+     * <p>A serializable transaction needs {@link #hold} to continue after a failed call, or to reach one database in
+     * two calls. Payloads, independent calls and read replicas fail with {@link ConcordatException.RollbackOnly}, as
+     * does a nested function that requests this level inside a weaker transaction. See docs/guides/isolation.md for the
+     * guarantees.
      */
     public Transaction isolation(Isolation level) {
         Objects.requireNonNull(level, "level");
@@ -148,9 +156,11 @@ public final class Transaction {
     }
 
     /**
-     * Lets the function call a service more than once. Each service then keeps its database transaction open between the
-     * calls, so that they read their own writes, with the isolation of one local transaction. That costs one more request
-     * and a connection in each service until the commit, and parallel calls run one after the other.
+     * Allows the function to call a service more than once. Each service keeps its database transaction open between
+     * calls, so later calls see earlier writes and are isolated like a single local transaction.
+     *
+     * <p>For each service, this costs one extra request and occupies a connection until the commit. Concurrent calls
+     * run one at a time.
      */
     public Transaction hold(boolean on) {
         return new Transaction(
@@ -167,18 +177,18 @@ public final class Transaction {
     }
 
     /**
-     * Lets a run that has used only one wrapped pool commit there directly, without a prepare and without the cluster.
-     * That is about twice as fast. It does not apply to a run that has started a call, has a payload, is
-     * serializable, or has a chosen {@link #id}; those commit as always. {@link Result#onePhase} tells which way a run has
-     * committed. It is off by default, and has no effect on a function that joins a run, or in test mode.
+     * Allows a run that used only one wrapped pool to commit directly, skipping the prepare and the cluster. This is
+     * about twice as fast. A run still uses two-phase commit if it started a call, added a payload, is serializable, or
+     * has a chosen {@link #id}. {@link Result#onePhase} reports which protocol was used. The option is off by default,
+     * and is ignored for nested functions and in test mode.
      *
-     * <p>Such a run is a local transaction, and gives up what the cluster's record provides:
+     * <p>A one-phase commit is an ordinary database commit, of which the cluster keeps no record. As a result:
      *
      * <ul>
-     *   <li>{@link Concordat#get}, the console and the list of lost commits omit it.
-     *   <li>If the answer to its commit is lost, you get {@link ConcordatException.UnknownOutcome}, and only the data tell
-     *       the outcome. Neither {@link Concordat#afterCommit} nor {@link Concordat#afterRollback} runs its callback then.
-     *   <li>A former primary that still runs accepts it.
+     *   <li>It does not appear in {@link Concordat#get}, the console or the list of lost commits.
+     *   <li>If the database's response is lost, you get {@link ConcordatException.UnknownOutcome} and must inspect the
+     *       data. Neither {@link Concordat#afterCommit} nor {@link Concordat#afterRollback} callbacks run.
+     *   <li>A former primary that is still running after a failover will accept the commit.
      * </ul>
      */
     public Transaction onePhaseCommit(boolean on) {
@@ -208,15 +218,16 @@ public final class Transaction {
     }
 
     /**
-     * Runs a function, and commits all that it did in wrapped data sources and through services. If it throws, all is
-     * rolled back. <b>After a lock conflict it runs again</b>, so leave other effects to {@link Concordat#afterCommit}.
+     * Runs a function and atomically commits its work in wrapped data sources and in the services that it called. If
+     * the function throws, everything is rolled back. <b>The function runs again after a conflict</b>, so defer other
+     * side effects with {@link Concordat#afterCommit}.
      *
-     * <p>Inside a run, the function joins that run: it cannot choose an id, only its isolation level applies,
-     * nothing is committed yet, and if it
-     * throws, the run cannot commit.
+     * <p>If a run is already active, the function joins it and nothing commits until the outermost function returns. A
+     * nested function cannot choose an id, and only its isolation option takes effect. If it throws, the run cannot
+     * commit.
      *
-     * @throws ConcordatException if the transaction did not commit, or its outcome is unknown. It takes precedence
-     *     over the function's exception, which is then its cause
+     * @throws ConcordatException if the transaction did not commit, or its outcome is unknown. If the function also
+     *     threw an exception, that exception becomes the cause
      * @throws java.util.concurrent.CancellationException if the thread was interrupted before the commit began
      */
     public <T, E extends Throwable> Result<T> call(Work<T, E> function) throws E {
@@ -228,13 +239,14 @@ public final class Transaction {
     }
 
     /**
-     * Submits a transaction that has only payloads. Repeating it with a chosen id returns the first outcome. It cannot be
-     * serializable.
+     * Submits a transaction that consists only of payloads. Resubmitting with the same chosen id returns the original
+     * outcome. The transaction cannot be serializable.
      *
-     * @param payloads for each participant, a JSON text
-     * @return for each participant that has a result, its JSON text; other bytes become a JSON string in base64
+     * @param payloads a JSON document for each participant
+     * @return the JSON result of each participant that produced one. A result that is not JSON is returned as a
+     *     base64-encoded JSON string
      * @throws ConcordatException if the transaction did not commit, or its outcome is unknown
-     * @throws IllegalStateException inside a run
+     * @throws IllegalStateException if called inside a run
      */
     public Result<Map<String, String>> submit(Map<String, String> payloads) {
         if (Context.currentRequest() != null) {

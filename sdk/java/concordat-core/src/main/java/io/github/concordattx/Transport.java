@@ -9,29 +9,29 @@ import java.util.Map;
 import java.util.function.BiPredicate;
 
 /**
- * Sends the HTTP requests of one {@link OutgoingCall} with the application's client.
+ * Sends the HTTP requests of one {@link OutgoingCall} through the application's client.
  *
- * <p>A call can take several requests: it follows redirects, and repeats a request until it reaches the replica that
- * holds the transaction. So a transport must be able to send its body again. If the call begins a hold, the library
- * keeps the transport, and uses it at the end of the run for an OPTIONS request, perhaps on another thread.
+ * <p>A transport must be able to resend its body, because the library follows redirects and repeats a request until it
+ * reaches the replica that holds the transaction. If the call begins a hold, the library also keeps the transport to
+ * send an OPTIONS request at the end of the run, possibly from another thread.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  *
- * @param <R> the client's type of a response
+ * @param <R> the client's response type
  */
 @FunctionalInterface
 public interface Transport<R> {
-    /** Sends one request and waits for its response. It must not follow a redirect, whose receipts would be lost. */
+    /** Sends one request and waits for the response. Do not follow redirects, or their receipts will be lost. */
     Response<R> send(Message message) throws IOException;
 
-    /** Returns whether the application expects redirects to be followed. The library then does that. */
+    /** Returns whether the library should follow redirects on the application's behalf. */
     default boolean wantsRedirects() {
         return false;
     }
 
     /**
-     * Returns true if the adapter cannot keep its client from following a redirect. The library then tells the service,
-     * which fails the run instead of answering with one.
+     * Returns true if the adapter cannot prevent its client from following redirects. The library then instructs the
+     * service to fail the run rather than respond with a redirect.
      */
     default boolean mayFollowRedirects() {
         return false;
@@ -40,20 +40,20 @@ public interface Transport<R> {
     /** The headers of a request or response. */
     @FunctionalInterface
     interface Headers {
-        /** Returns all values of a header, whatever the case of its name, or an empty list. */
+        /** Returns all values of a header, or an empty list. The name is case-insensitive. */
         List<String> values(String name);
     }
 
     /**
-     * One request.
+     * A request to send.
      *
      * @param headers all headers to send
-     * @param hasBody whether to send the body of the call, or none
-     * @param timeout how long a response is worth waiting for
-     * @param newConnection whether the client's pooled connections keep reaching the wrong replica. Use a new
+     * @param hasBody whether to send the call's body
+     * @param timeout how long to wait for the response
+     * @param newConnection true if the client's pooled connections keep reaching the wrong replica. Use a new
      *     connection if you can, or send {@code Connection: close}
-     * @param isInternal tells by its status and headers that the application will not get a response. It is for a
-     *     client that converts a body while it arrives
+     * @param isInternal tests, from the status and headers, whether the library will consume a response instead of
+     *     returning it to the application. Use it if the client decodes the body as it arrives
      */
     record Message(
             URI uri,
@@ -65,11 +65,11 @@ public interface Transport<R> {
             BiPredicate<Integer, Headers> isInternal) {}
 
     /**
-     * One response.
+     * A received response.
      *
-     * @param value what the application gets
-     * @param body returns the first 2000 bytes of the body, or more. It is called only to explain an exception
-     * @param discard frees a response that the application does not get
+     * @param value the object to return to the application
+     * @param body returns at least the first 2000 bytes of the body. It is called only to build an error message
+     * @param discard releases the response if it is not returned to the application
      */
     record Response<R>(R value, int status, Headers headers, Work<String, IOException> body, Closeable discard) {}
 }

@@ -10,22 +10,22 @@ import java.util.function.Function;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 /**
- * Configures the filters for Dubbo, which Dubbo itself adds to every reference and service once this library is on the
- * class path. The Spring Boot starter calls both methods.
+ * Configures Concordat's Dubbo filters. Dubbo adds the filters to every reference and service automatically when this
+ * library is on the class path. The Spring Boot starter calls both methods for you.
  *
- * <p>A caller needs no configuration: in a transaction, each call of a reference takes part. A provider refuses such
- * calls until {@link #serve} has named its methods.
+ * <p>Consumers need no configuration: every call made inside a transaction takes part. A provider refuses these calls
+ * until you enable its methods with {@link #serve}.
  */
 public final class ConcordatDubbo {
     private ConcordatDubbo() {}
 
     /**
-     * Lets an application's providers join the transactions of their callers. A method that returns is prepared, and one
-     * that throws any exception is rolled back. Call this before the providers are exported.
+     * Lets an application's providers join their callers' transactions. A method's work is prepared if the method
+     * returns, and rolled back if it throws any exception. Call this before the providers are exported.
      *
      * @param application usually {@code ApplicationModel.defaultModel()}
-     * @param routes gets the path of a method, such as {@code /com.example.Orders/create}, and returns null if it takes
-     *     no part
+     * @param routes maps a method path, such as {@code /com.example.Orders/create}, to its options, or to null if the
+     *     method does not take part
      */
     public static void serve(ApplicationModel application, Service service, Function<String, Route> routes) {
         Settings.of(application).provider = new Settings.Provider(
@@ -33,10 +33,10 @@ public final class ConcordatDubbo {
     }
 
     /**
-     * Lets the calls of some interfaces take no part, such as those of third parties. Their work commits alone, and their
-     * providers never get the signed header. This replaces the earlier list.
+     * Excludes interfaces, such as third-party services, from transactions. Their providers never receive the signed
+     * header, and commit their work on their own. Each call replaces the previous list.
      *
-     * @param interfaces full names, such as {@code com.example.Maps}
+     * @param interfaces fully qualified names, such as {@code com.example.Maps}
      */
     public static void exclude(ApplicationModel application, Collection<String> interfaces) {
         Settings.of(application).excluded = Set.copyOf(interfaces);

@@ -10,11 +10,11 @@ import java.util.ArrayList;
 import java.util.List;
 
 /**
- * Keeps a response until its handler has returned. A handler with {@code @Transactional} responds before its local commit,
- * which may still fail.
+ * Buffers a gRPC response until the handler returns. A {@code @Transactional} handler responds before its local
+ * transaction commits, and that commit may still fail.
  */
 final class BufferedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServerCall<Q, R> {
-    // Guarded by this, because an asynchronous handler responds late, on another thread.
+    // The buffered response is guarded by {@code this}, because an asynchronous handler responds on another thread.
     private Metadata headers;
     private final List<R> messages = new ArrayList<>();
     private Status status;
@@ -24,7 +24,9 @@ final class BufferedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServ
         super(call);
     }
 
-    /** The call itself learns of a cancellation or a deadline only after the handler has returned. */
+    /**
+     * Checks the context, because the call object reports a cancellation or deadline only after the handler returns.
+     */
     static boolean isCancelledNow() {
         return Context.current().isCancelled();
     }
@@ -39,7 +41,7 @@ final class BufferedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServ
         messages.add(message);
     }
 
-    /** The first failure counts, also if it follows a success. */
+    /** Records the status. The first failure wins, even if it follows a success. */
     @Override
     public synchronized void close(Status value, Metadata valueTrailers) {
         if (status == null || status.isOk()) {
@@ -71,7 +73,7 @@ final class BufferedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServ
             messages.forEach(super::sendMessage);
         }
 
-        // A handler that passes on the error of its own call also passes on that call's trailers.
+        // A handler that propagates a downstream error also propagates its trailers, so replace any receipts in them.
         Metadata withReceipts = new Metadata();
         withReceipts.merge(trailers);
         withReceipts.discardAll(Wire.RECEIPTS);

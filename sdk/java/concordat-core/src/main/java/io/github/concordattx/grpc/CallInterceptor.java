@@ -16,7 +16,7 @@ import java.io.IOException;
 import java.util.Objects;
 import java.util.concurrent.Executor;
 
-/** Lets the calls of a channel take part in the run of their thread. */
+/** Enlists a channel's calls in the current thread's run. */
 final class CallInterceptor implements ClientInterceptor {
     @Override
     public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
@@ -50,7 +50,7 @@ final class CallInterceptor implements ClientInterceptor {
         };
     }
 
-    /** No caller would commit the work of a header that the application has copied. */
+    /** Strips any copied transaction header, which would make the service prepare work that is never committed. */
     private static <Q, R> ClientCall<Q, R> withoutTransaction(ClientCall<Q, R> call) {
         return new ForwardingClientCall.SimpleForwardingClientCall<>(call) {
             @Override
@@ -62,9 +62,9 @@ final class CallInterceptor implements ClientInterceptor {
     }
 
     /**
-     * Keeps the request, which may have to be sent several times, and waits for the response in {@link #halfClose}. So the
-     * callbacks of an asynchronous stub run on the application's thread, in the transaction, and not on one of the channel's,
-     * where they would commit alone.
+     * Buffers the request so that it can be resent, and blocks in {@link #halfClose} until the response arrives. An
+     * asynchronous stub's callbacks therefore run on the application's thread, inside the transaction. On a channel
+     * thread, their work would commit on its own.
      */
     private static final class CallInRun<Q, R> extends ClientCall<Q, R> {
         private final OutgoingCall call;
@@ -73,7 +73,7 @@ final class CallInterceptor implements ClientInterceptor {
         private Metadata headers;
         private Q request;
 
-        // Guarded by this.
+        // This field and those below it are guarded by {@code this}.
         private Listener<R> listener;
         private GrpcTransport.Outcome<R> outcome;
         private boolean isSending;
@@ -130,7 +130,7 @@ final class CallInterceptor implements ClientInterceptor {
             deliver();
         }
 
-        /** If the response has arrived already, the listener still gets it, because its receipts count. */
+        /** Cancels the call. A response that has already arrived is still delivered, because its work will commit. */
         @Override
         public void cancel(String message, Throwable cause) {
             transport.cancel(cause);

@@ -10,7 +10,7 @@ import java.util.Objects;
 import java.util.function.Function;
 
 /**
- * Lets unary gRPC calls take part in transactions, also with callers and services that use Go's concordatgrpc.
+ * Lets unary gRPC calls take part in transactions. This adapter interoperates with Go's concordatgrpc.
  *
  * <pre>{@code
  * ManagedChannel orders = channelBuilder.intercept(ConcordatGrpc.clientInterceptor()).build();
@@ -19,16 +19,17 @@ import java.util.function.Function;
  * Server server = serverBuilder.addService(grpc.holdsService()).intercept(grpc.serverInterceptor()).build();
  * }</pre>
  *
- * <p>In Spring Boot, inject the starter's instance, which has the routes of {@code concordat.routes}.
+ * <p>In Spring Boot, inject the starter's instance, which is configured from {@code concordat.routes}.
  */
 public final class ConcordatGrpc {
     private final Service service;
     private final Function<String, Route> routes;
 
     /**
-     * Creates the parts of a server.
+     * Creates the server-side adapter.
      *
-     * @param routes gets the path of a method, such as {@code /shop.Orders/Create}, and returns null if it takes no part
+     * @param routes maps a method path, such as {@code /shop.Orders/Create}, to its options, or to null if the method
+     *     does not take part
      */
     public ConcordatGrpc(Service service, Function<String, Route> routes) {
         this.service = Objects.requireNonNull(service, "service");
@@ -36,12 +37,14 @@ public final class ConcordatGrpc {
     }
 
     /**
-     * Returns the interceptor with which a channel's calls take part in the run of the thread that makes them. Add it only
-     * to channels to your own services: whoever gets the signed header can call those in the transaction.
+     * Returns an interceptor that enlists a channel's calls in the calling thread's run. Add it only to channels that
+     * lead to your own services, because any recipient of the signed header can call your services within the
+     * transaction.
      *
-     * <p>In a run, a call has ended when the stub's method returns, also with an asynchronous stub. A call that fails leaves
-     * nothing, and the run may continue. If the library forbids the commit, the status is ABORTED, and its cause is a
-     * {@link io.github.concordattx.ConcordatException}. A stream fails with FAILED_PRECONDITION.
+     * <p>Inside a run, a stub method blocks until the call completes, even on an asynchronous stub. The work of a
+     * failed call does not commit, and the run may continue. If the run can no longer commit, the call fails with
+     * ABORTED, caused by a {@link io.github.concordattx.ConcordatException}. Streaming calls fail with
+     * FAILED_PRECONDITION.
      */
     public static ClientInterceptor clientInterceptor() {
         OutgoingCall.registerClient();
@@ -49,22 +52,28 @@ public final class ConcordatGrpc {
     }
 
     /**
-     * Returns the interceptor that joins the transactions of callers. Add it last, so that it runs first: it then sees the
-     * status that the other interceptors give an exception, and they do not see the end of a hold.
+     * Returns an interceptor that joins callers' transactions. Add it last so that it runs first. It then sees the
+     * status to which other interceptors map an exception, and requests that end a hold bypass those interceptors.
      *
-     * <p>A handler must respond before it returns. With the status OK its work is prepared, and after any other or an
-     * exception it is rolled back. If it succeeds but its work cannot commit, the call fails: with ABORTED after a conflict or
-     * a second call, and otherwise with INTERNAL. A transaction that the service refuses gets PERMISSION_DENIED, a missing one
-     * on a route that requires it INVALID_ARGUMENT, and a stream in a transaction FAILED_PRECONDITION.
+     * <p>A handler must respond before it returns. Its work is prepared if the status is OK, and rolled back after any
+     * other status or an exception. The interceptor itself fails a call with:
+     *
+     * <ul>
+     *   <li>ABORTED if the handler succeeded despite a conflict or a second call.
+     *   <li>INTERNAL if the handler succeeded, but its work cannot commit for another reason.
+     *   <li>PERMISSION_DENIED if the service refuses the transaction.
+     *   <li>INVALID_ARGUMENT if the route requires a transaction and the call carries none.
+     *   <li>FAILED_PRECONDITION for a streaming call in a transaction.
+     * </ul>
      */
     public ServerInterceptor serverInterceptor() {
         return new ServiceInterceptor(service, routes);
     }
 
     /**
-     * Returns the service {@code concordat.Holds}, with which a transaction that {@link
-     * io.github.concordattx.Transaction#hold holds} ends its work in this server. The transaction's signature authorizes
-     * that, and it runs none of the application's code.
+     * Returns the {@code concordat.Holds} service, which callers use to end their
+     * {@link io.github.concordattx.Transaction#hold holds} on this server. Its requests are authorized by the
+     * transaction's signature, and run no application code.
      */
     public ServerServiceDefinition holdsService() {
         return ServiceInterceptor.holdsService(service);

@@ -20,9 +20,9 @@ import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 
-/** Sends the requests of one call, and the end of the hold that it may begin. */
+/** Sends the requests of one gRPC call. If the call begins a hold, this also sends the request that ends it. */
 final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
-    /** All that a unary call receives. The headers and the message may be null. */
+    /** The complete response to a unary call. The headers and the message may be null. */
     record Outcome<R>(Metadata headers, R message, Status status, Metadata trailers) {
         static <R> Outcome<R> of(Status status) {
             return new Outcome<>(null, null, status, new Metadata());
@@ -32,7 +32,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     private final Channel channel;
     private final MethodDescriptor<Q, R> method;
     private final CallOptions options;
-    /** It has the deadline and the cancellation of the handler that makes the call, if there is one. */
+    /** Inherits the deadline and cancellation of the calling handler, if any. */
     private final Context.CancellableContext context = Context.current().withCancellation();
 
     private final Metadata binaryHeaders = new Metadata();
@@ -88,19 +88,26 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         return exchange(context, method, request, headers, own == null ? ofRun : own.minimum(ofRun));
     }
 
-    /** The first call's deadline and cancellation may lie in the past. Its credentials and authority still apply. */
+    /**
+     * Ends the hold with the first call's credentials and authority, but without its deadline or cancellation, which
+     * may already have fired.
+     */
     private Outcome<R> endHold(Metadata headers, Deadline ofRun) throws IOException {
         headers.discardAll(Wire.FIRST_METHOD);
         headers.put(Wire.FIRST_METHOD, Wire.path(method));
 
         Outcome<?> ended = exchange(context.fork(), Wire.END_OF_HOLD, Wire.Empty.MESSAGE, headers, ofRun);
-        if (ended.status.getCode() == Status.Code.UNAVAILABLE) { // Only the status tells that the channel is shut down.
+        // A channel that was shut down is reported only through this status.
+        if (ended.status.getCode() == Status.Code.UNAVAILABLE) {
             throw new IOException(ended.status.asException());
         }
         return new Outcome<>(null, null, ended.status, ended.trailers);
     }
 
-    /** Runs the callbacks on this thread, as a blocking stub does. The channel's executor may have no other. */
+    /**
+     * Makes a call and runs its callbacks on this thread, as a blocking stub does. The channel's executor may have no
+     * other thread available.
+     */
     private <A, B> Outcome<B> exchange(
             Context scope, MethodDescriptor<A, B> target, A message, Metadata headers, Deadline deadline)
             throws IOException {
@@ -112,7 +119,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         try {
             call = channel.newCall(target, options.withDeadline(deadline).withExecutor(callbacks::add));
             call.start(collector, headers);
-            call.request(2); // A second message is an error, and must not keep the status from arriving.
+            call.request(2); // Request two messages, so that an unexpected second one cannot block the status.
             call.sendMessage(message);
             call.halfClose();
         } finally {
@@ -152,7 +159,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
             messages++;
         }
 
-        /** The stub would take such a call for a failed one, so its receipts must not count. */
+        /** Requires exactly one message. Otherwise the stub reports a failure, so the receipts must not count. */
         @Override
         public void onClose(Status status, Metadata trailers) {
             Status checked = status.isOk() && messages != 1

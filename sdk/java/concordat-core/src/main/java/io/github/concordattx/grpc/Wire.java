@@ -10,18 +10,18 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 
-/** What all libraries agree on: see "gRPC" in docs/design/libraries/adapters.md. */
+/** The gRPC wire format shared by all libraries. See "gRPC" in docs/design/libraries/adapters.md. */
 final class Wire {
     static final Metadata.Key<String> TRANSACTION = key(OutgoingCall.TRANSACTION);
     static final Metadata.Key<String> RECEIPTS = key(OutgoingCall.RECEIPTS);
-    /** The method of the call that has begun a hold, so that a gateway can route its end. */
+    /** Names the method that began a hold, so that a gateway can route the request that ends the hold. */
     static final Metadata.Key<String> FIRST_METHOD = key("concordat-method");
 
     static final Status STREAM = Status.FAILED_PRECONDITION.withDescription(
             "a stream cannot take part in a transaction; use a unary call, or open it inside"
                     + " Concordat.outside if its work may commit alone");
 
-    /** Protocol Buffers encode it as no bytes, so this adapter needs no library for them. */
+    /** An empty message. It encodes to zero bytes, so this adapter needs no Protocol Buffers dependency. */
     enum Empty {
         MESSAGE
     }
@@ -43,7 +43,7 @@ final class Wire {
             .setFullMethodName("concordat.Holds/End")
             .build();
 
-    /** The HTTP statuses that mean more to the library than "failed". */
+    /** The gRPC equivalents of the HTTP statuses that have a specific meaning to the library. */
     private static final Map<Integer, Status.Code> CODES = Map.of(
             200, Status.Code.OK,
             400, Status.Code.INVALID_ARGUMENT,
@@ -63,7 +63,7 @@ final class Wire {
     static int toHttp(Status status) {
         Status.Code code = status.getCode();
         if (code == Status.Code.UNAVAILABLE || code == Status.Code.DEADLINE_EXCEEDED) {
-            return 503; // an outage, unlike the errors with which a service declines
+            return 503; // Report an outage rather than an application error.
         }
         return CODES.entrySet().stream()
                 .filter(entry -> entry.getValue() == code)

@@ -22,12 +22,12 @@ import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLParameters;
 
 /**
- * Wraps an {@link HttpClient}, so that its calls take part in the run of the thread that starts them. Such a call ends
- * with the run's timeout, and throws a {@link ConcordatException} if its response forbids the commit. Closing the
- * wrapper does not close the client.
+ * Wraps an {@link HttpClient} so that its calls take part in the calling thread's run. These calls are bounded by the
+ * run's timeout, and throw a {@link ConcordatException} if the response means that the run cannot commit. Closing the
+ * wrapper does not close the underlying client.
  *
- * <p>In a run the library follows redirects itself, because each may carry receipts. If the client would follow them,
- * calls go through a copy of it that does not.
+ * <p>Inside a run, the library follows redirects itself, because a redirect response may carry receipts. If the client
+ * is configured to follow redirects, calls go through a copy that has redirects disabled.
  */
 public final class ConcordatHttpClient extends HttpClient {
     private final HttpClient client;
@@ -56,7 +56,7 @@ public final class ConcordatHttpClient extends HttpClient {
         return sendAsync(request, body, null);
     }
 
-    /** In a run, the server's pushes are rejected. */
+    /** Sends a request asynchronously. Inside a run, server push promises are rejected. */
     @Override
     @SuppressWarnings("FutureReturnValueIgnored")
     public <T> CompletableFuture<HttpResponse<T>> sendAsync(
@@ -66,7 +66,7 @@ public final class ConcordatHttpClient extends HttpClient {
             return client.sendAsync(outside(request), body, pushes);
         }
 
-        // The call may wait for its turn and take several requests, so it needs a thread.
+        // The call needs its own thread, because it may queue behind other calls and send several requests.
         CompletableFuture<HttpResponse<T>> result = new CompletableFuture<>();
         Thread sender = new Thread(
                 () -> {
@@ -80,7 +80,7 @@ public final class ConcordatHttpClient extends HttpClient {
         sender.setDaemon(true);
         sender.start();
 
-        // After cancel or orTimeout, the application takes the call as not done.
+        // After cancel() or orTimeout(), the application considers the call failed, so its work must not commit.
         result.whenComplete((response, e) -> {
             if (e != null && !Thread.currentThread().equals(sender)) {
                 call.close();
@@ -107,7 +107,7 @@ public final class ConcordatHttpClient extends HttpClient {
     }
 
     synchronized HttpClient withoutRedirects(boolean newConnection) {
-        // A copy of another library's wrapper would lack what that wrapper adds, such as credentials.
+        // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.
         boolean canCopy = client.getClass().getModule().equals(HttpClient.class.getModule());
         if (newConnection && canCopy) {
             return spares.next();

@@ -25,7 +25,10 @@ import java.util.stream.Stream;
 
 /** Sends the requests of one call of a {@link ConcordatHttpClient}. */
 final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
-    /** A longer body of known length is published again instead. The client notices if it comes out shorter then. */
+    /**
+     * Bodies known to exceed this many bytes are republished for each request instead of being buffered. The client
+     * detects a republished body that falls short of its declared length.
+     */
     private static final long MAX_BUFFERED = 16 << 20;
 
     private final ConcordatHttpClient clients;
@@ -46,8 +49,7 @@ final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
 
     @Override
     public Response<HttpResponse<T>> send(Message message) throws IOException {
-        // The application's handler may write a file, or expect JSON. So it sees only the response that is meant for
-        // it.
+        // The application's body handler may write a file or expect JSON, so it must not see internal responses.
         AtomicReference<String> text = new AtomicReference<>("");
         BodyHandler<T> choice = head -> message.isInternal().test(head.statusCode(), head.headers()::allValues)
                 ? BodySubscribers.mapping(BodySubscribers.ofString(StandardCharsets.UTF_8), read -> {
@@ -87,7 +89,7 @@ final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
         return builder.build();
     }
 
-    /** A publisher that reads a stream would silently send an empty body the second time. */
+    /** Buffers the body for resending. A stream-backed publisher would silently send an empty body the second time. */
     private static BodyPublisher repeatable(BodyPublisher publisher, Duration timeout)
             throws IOException, InterruptedException {
         if (publisher.contentLength() > MAX_BUFFERED) {

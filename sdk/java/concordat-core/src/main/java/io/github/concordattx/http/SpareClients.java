@@ -9,13 +9,13 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
 
 /**
- * Gives the adapter of a {@code java.net.http} client {@link Transport.Message#newConnection new connections}. That
- * client allows no {@code Connection: close}, so only another client opens another connection. Each has a thread until
- * it is garbage-collected, so this class creates at most 32 a second.
+ * Provides {@link Transport.Message#newConnection new connections} for adapters based on {@code java.net.http}. That
+ * client forbids {@code Connection: close}, so the only way to force a new connection is to create another client. Each
+ * client keeps a thread until it is garbage-collected, so this class creates at most 32 per second.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  *
- * @param <T> the client, or what wraps it
+ * @param <T> the type of the client or its wrapper
  */
 public final class SpareClients<T> {
     private static final int LIMIT = 32;
@@ -27,7 +27,7 @@ public final class SpareClients<T> {
         this.factory = factory;
     }
 
-    /** Returns a new client, or else a random one of the last second. */
+    /** Returns a new client or, once the rate limit is reached, a random client created in the last second. */
     public synchronized T next() {
         if (recent.size() == LIMIT) {
             return recent.get(ThreadLocalRandom.current().nextInt(LIMIT));

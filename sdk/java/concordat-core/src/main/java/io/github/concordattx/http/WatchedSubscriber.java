@@ -7,7 +7,10 @@ import java.util.List;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Flow;
 
-/** Tells a call if its body breaks off. With a streaming body handler, the call has returned by then. */
+/**
+ * Reports errors in a response body to its call. With a streaming body handler, these errors occur after the call has
+ * returned.
+ */
 final class WatchedSubscriber<T> implements BodySubscriber<T> {
     private final BodySubscriber<T> target;
     private final OutgoingCall call;

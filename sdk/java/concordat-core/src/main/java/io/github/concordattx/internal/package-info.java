@@ -1,8 +1,8 @@
 /**
- * The parts of the library. Nothing here is public API, even if it is declared public: it may change in any release.
+ * The library's implementation. Nothing here is public API, even if declared public, and it may change in any release.
  *
- * <p>The libraries of all languages have the same parts (ADR 0083). Each imports only those before it: support, wire,
- * cluster, branch, localtx, hold, request, caller, adapters. {@code PartsTest} checks that, and says which public
- * types the parts may use.
+ * <p>The libraries for all languages share the same layers (ADR 0083): support, wire, cluster, branch, localtx, hold,
+ * request, caller and adapters. Each layer may import only the layers before it. {@code PartsTest} enforces this order,
+ * and lists the public types that the layers may use.
  */
 package io.github.concordattx.internal;

@@ -15,7 +15,10 @@ import java.io.PrintWriter;
 import java.io.Writer;
 import java.nio.charset.StandardCharsets;
 
-/** Buffers a response until its request is prepared or rolled back (L2). */
+/**
+ * Buffers a servlet response until the request has been prepared or rolled back, because the receipts travel in a
+ * header and must precede the body (L2). Flushing, or writing more than 1 MiB, finishes the request early.
+ */
 final class BufferedResponse extends HttpServletResponseWrapper {
     private static final int LIMIT = 1 << 20;
 
@@ -25,9 +28,9 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     private final CharArrayWriter chars = new CharArrayWriter();
     private ServletOutputStream stream;
     private PrintWriter writer;
-    /** Null while the response is buffered. */
+    /** The result of finishing the request, or null while the response is still being buffered. */
     private IncomingRequest.Reply reply;
-    /** The response reports a failure instead, and what the handler writes is discarded. */
+    /** Whether an error response has replaced the handler's, whose output is then discarded. */
     private boolean replaced;
 
     private boolean ignoresFlushes;
@@ -50,7 +53,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         response.getOutputStream().write(body);
     }
 
-    /** Also keeps caches from storing the response, which may show data that never commits. */
+    /** Sets the receipts header and disables caching, because the response may contain data that never commits. */
     private static void setReceipts(HttpServletResponse response, IncomingRequest.Reply reply) {
         response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
         response.setHeader("Cache-Control", "no-store");
@@ -60,7 +63,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         ignoresFlushes = true;
     }
 
-    /** Ends the request, and passes on what the handler has written. Returns whether it may write more. */
+    /** Finishes the request and sends the buffered output. Returns whether the handler may write more. */
     boolean release(int status) throws IOException {
         if (reply == null) {
             // gRPC and gRPC-Web report a failure with the HTTP status 200.
@@ -102,7 +105,10 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         }
     }
 
-    /** Outer filters may act when the response is committed, for example to save a session. That is outside the run. */
+    /**
+     * Writes to the real response as outside work. Outer filters may react to the response being committed, for example
+     * by saving the HTTP session, and that work is not part of the run.
+     */
     private static void pass(Action<IOException> output) throws IOException {
         Concordat.outside(output);
     }

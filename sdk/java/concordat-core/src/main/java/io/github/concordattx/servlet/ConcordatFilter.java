@@ -25,10 +25,11 @@ import java.util.Objects;
 import java.util.function.Function;
 
 /**
- * Makes an application a service: a request with a verified transaction header takes part in that transaction, if its
- * route does. The filter buffers the response, and prepares the request's work before the first byte is sent. A request
- * without the header runs in {@link Concordat#outside}. Install the filter after authentication, and {@link
- * #beforeSecurity} before it.
+ * Lets a servlet application join its callers' transactions. A request takes part if it carries a valid transaction
+ * header and its route accepts transactions. The filter buffers the response, and prepares the request's work before
+ * sending the first byte. Requests without the header run in {@link Concordat#outside}.
+ *
+ * <p>Install this filter after authentication, and the {@link #beforeSecurity} filter before authentication.
  */
 public final class ConcordatFilter implements Filter {
     private static final String RESPONSE = BufferedResponse.class.getName();
@@ -37,9 +38,10 @@ public final class ConcordatFilter implements Filter {
     private final Function<HttpServletRequest, Route> routes;
 
     /**
-     * Creates a filter that asks a function for the options of each request.
+     * Creates the filter.
      *
-     * @param routes returns null for a route that takes no part. With {@code request -> Route.ACCEPT}, all routes do
+     * @param routes maps a request to its route's options, or to null if the route does not take part. Pass
+     *     {@code request -> Route.ACCEPT} to enable all routes
      */
     public ConcordatFilter(Service service, Function<HttpServletRequest, Route> routes) {
         this.service = Objects.requireNonNull(service, "service");
@@ -47,10 +49,11 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Returns a filter to install before security, CORS and CSRF filters. It answers only the signed OPTIONS request that
-     * ends a held transaction, which they might reject. It runs no handler, and passes every other request on.
+     * Returns a filter to install ahead of security, CORS and CSRF filters, which might reject the signed OPTIONS
+     * request that ends a hold. It answers that request without running a handler, and passes all other requests down
+     * the chain.
      *
-     * @param routes those of the constructor
+     * @param routes the same function that you pass to the constructor
      */
     public static Filter beforeSecurity(Service service, Function<HttpServletRequest, Route> routes) {
         return (req, res, chain) -> {
@@ -72,7 +75,7 @@ public final class ConcordatFilter implements Filter {
         return request.getHeader(OutgoingCall.TRANSACTION) != null;
     }
 
-    /** Returns the method that the caller has signed. A filter such as Spring's HiddenHttpMethodFilter may show another. */
+    /** Returns the method that the caller signed, ignoring overrides such as Spring's HiddenHttpMethodFilter. */
     private static String sentMethod(HttpServletRequest request) {
         return request instanceof HttpServletRequestWrapper wrapper
                         && wrapper.getRequest() instanceof HttpServletRequest wrapped
@@ -86,7 +89,8 @@ public final class ConcordatFilter implements Filter {
 
     private static void answer(HttpServletRequest request, HttpServletResponse response, IncomingRequest.Reply reply)
             throws IOException {
-        // The container would reset the connection over a long unread body, and the sender would not try again.
+        // Drain the body. A large unread body makes the container reset the connection, and the sender would never see
+        // that it should resend.
         boolean asksToResend = reply.status() == 421 || reply.status() == 429;
         if (asksToResend) {
             request.getInputStream().transferTo(OutputStream.nullOutputStream());
@@ -95,8 +99,8 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Reports an exception that a web framework has caught, so that the request is rolled back whatever status the
-     * framework gives it. Without a transaction it does nothing.
+     * Reports an exception that a web framework caught, so that the request rolls back regardless of its response
+     * status. This does nothing if the request is not in a transaction.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
@@ -118,8 +122,9 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Reports that a web framework is about to write a complete response. Its flush then does not end the request, so
-     * the framework can still use the database while it cleans up. Without a transaction it does nothing.
+     * Reports that a web framework is about to write the complete response. Flushing then no longer ends the request,
+     * so the framework can still use the database during cleanup. This does nothing if the request is not in a
+     * transaction.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
@@ -176,7 +181,7 @@ public final class ConcordatFilter implements Filter {
         buffered.release(buffered.getStatus());
     }
 
-    /** Calls {@link Service#stop}, so close the pools after the container has stopped. */
+    /** Calls {@link Service#stop}, which still needs the pools. Close them only after the container has stopped. */
     @Override
     public void destroy() {
         service.stop();
@@ -187,7 +192,7 @@ public final class ConcordatFilter implements Filter {
         return new IllegalStateException(message);
     }
 
-    /** If a handler passed the header on, as a proxy does, the next service would prepare work that nobody commits. */
+    /** Hides the transaction header. If a handler forwarded it, the next service's work would never be committed. */
     private static class WithoutHeader extends HttpServletRequestWrapper {
         WithoutHeader(HttpServletRequest request) {
             super(request);
@@ -219,7 +224,7 @@ public final class ConcordatFilter implements Filter {
             super(request);
         }
 
-        /** An asynchronous response would leave the filter before its work is done. */
+        /** Rejects asynchronous processing, because the filter would return before the handler's work is done. */
         @Override
         public AsyncContext startAsync() {
             throw failRun(

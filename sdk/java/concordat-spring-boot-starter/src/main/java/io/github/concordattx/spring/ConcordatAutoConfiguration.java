@@ -93,14 +93,14 @@ public final class ConcordatAutoConfiguration {
         return new CacheManagerPostProcessor(beans);
     }
 
-    /** Keeps {@code @Async} methods and other tasks of Spring Boot's executors from committing alone. */
+    /** Prevents {@code @Async} methods and other executor tasks from committing outside their transaction. */
     @Bean
     @ConditionalOnMissingBean
     TaskDecorator concordatTaskDecorator() {
         return Concordat::guard;
     }
 
-    /** Spring Boot 3 uses no decorator if there are two. So the application's own gets the guard instead. */
+    /** Adds the guard to the application's own TaskDecorator. Spring Boot 3 ignores all decorators if there are two. */
     @Bean
     static BeanPostProcessor concordatTaskDecoratorPostProcessor(ConfigurableListableBeanFactory beans) {
         return new BeanPostProcessor() {

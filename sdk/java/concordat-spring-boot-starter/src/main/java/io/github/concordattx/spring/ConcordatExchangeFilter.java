@@ -26,9 +26,11 @@ import reactor.core.scheduler.Schedulers;
 import reactor.util.context.Context;
 
 /**
- * Lets the calls of a {@code WebClient} take part in the run of the thread that subscribes, usually with {@code
- * block()}. Spring Boot's builder and every bean have it already. Add it to any other client, if you replace the
- * connector of that builder, or if a service answers the client with redirects. Statements inside reactive operators run on other threads, and take no part.
+ * Enlists a {@code WebClient}'s calls in the run of the subscribing thread, usually the one that calls {@code block()}.
+ * Database statements inside reactive operators run on other threads, and do not take part.
+ *
+ * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. Add it yourself if you
+ * create a client some other way, if you replace that builder's connector, or if a service responds with redirects.
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static final String UNKNOWN_CONNECTOR =
@@ -36,21 +38,22 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                     + " Turn off redirects there, and add the filter ConcordatExchangeFilter.forConnectorWithoutRedirects()";
 
     /**
-     * A call may wait for its turn and take several requests, so it needs a thread. In Reactor's shared pool, it could be
-     * queued behind calls that wait for the locks of its own run.
+     * Threads for sending calls, which may block while queued or resending. In Reactor's shared pool, a call could be
+     * stuck behind other calls that are waiting for its own run's locks.
      */
     private static final Scheduler SENDERS =
             Schedulers.newBoundedElastic(Integer.MAX_VALUE, Integer.MAX_VALUE, "concordat-call", 60, true);
 
-    /** Acts in the subscriber's run, on any thread. */
+    /** Operations bound to the subscriber's run, which can be invoked from any thread. */
     private record Caller(Callable<OutgoingCall> begin, Runnable refuseConnector) {
         static final Caller THIS_THREAD =
                 new Caller(OutgoingCall::begin, () -> Concordat.setRollbackOnly(UNKNOWN_CONNECTOR));
     }
 
     static {
-        // A call after flatMap or a retry starts on a thread of the HTTP client, where it would commit alone. Only
-        // Reactor's context reaches that thread, and only this hook sees the subscription at the end of the chain.
+        // A call made after flatMap or a retry starts on an HTTP client thread, where it would bypass the transaction.
+        // Only Reactor's context reaches that thread, so capture the run in it. This is the only hook that sees the
+        // final subscription.
         Hooks.onLastOperator(ConcordatExchangeFilter.class.getName(), ConcordatExchangeFilter::captureRun);
     }
 
@@ -62,8 +65,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Returns the filter for a client with a connector of your own. Turn off redirects in that connector first: the
-     * library cannot check it, and the run would commit without the work that came before a redirect.
+     * Returns the filter for a client with a custom connector. You must disable redirects in that connector first. The
+     * library cannot verify this, and the run would commit without any work that a service did before redirecting.
      */
     public static ConcordatExchangeFilter forConnectorWithoutRedirects() {
         return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW);
@@ -84,7 +87,10 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         return chain instanceof Flux<Object> flux ? flux.contextWrite(capture) : chain;
     }
 
-    /** This includes a guarded task, such as an {@code @Async} method: its calls must fail on every thread. */
+    /**
+     * Returns whether this thread is in a run or a guarded task, such as an {@code @Async} method. A guarded task's
+     * calls must fail no matter which thread sends them.
+     */
     private static boolean worksForRun() {
         try {
             return LocalScope.begin() != null;
@@ -97,7 +103,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN));
     }
 
-    /** Returns a connector that lets the calls of a run choose among these. */
+    /** Returns a connector that uses the configured transport outside a run, and one of its variants inside. */
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpConnector> connectors = (Transports<ClientHttpConnector>) built;
@@ -129,7 +135,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         });
     }
 
-    /** WebClient subscribes again to release a body that was read, and expects an error then. So only the first counts. */
+    /** Watches the body's first subscription. WebClient subscribes again to release it, when an error is expected. */
     private static ClientResponse watch(ClientResponse response, OutgoingCall call) {
         AtomicBoolean subscribed = new AtomicBoolean();
         return response.mutate()
@@ -138,8 +144,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * To the body, {@code timeout()} is only a cancellation, but the application gets an error and may retry the call. A
-     * subscriber that has seen enough, such as {@code bodyToMono(Void.class)}, cancels too, but on the delivering thread.
+     * Reports a body that fails or times out. {@code timeout()} appears here only as a cancellation, but the
+     * application sees an error and may repeat the call. A satisfied subscriber, such as
+     * {@code bodyToMono(Void.class)}, also cancels, and is recognized because it does so on the delivering thread.
      */
     private static <T> Flux<T> watchBody(Flux<T> body, OutgoingCall call) {
         AtomicReference<Thread> deliverer = new AtomicReference<>();
@@ -160,8 +167,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    // A response does not show whether a redirect came before it.
-                    // A failed call leaves nothing either way, but a serializable run needs its reads too.
+                    // We cannot tell whether an unknown connector followed a redirect. That is harmless if the call
+                    // failed, since none of its work commits, except in a serializable run, which must also validate
+                    // the reads.
                     boolean needsReceipts = response.statusCode().value() < 400 || call.isSerializable();
                     boolean mayHaveLostWork = needsReceipts && transport.policy.get() == RedirectPolicy.UNKNOWN;
                     if (!mayHaveLostWork) {

@@ -17,8 +17,8 @@ import java.util.Map;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Lets the calls of a Feign client take part in the run of their thread. Every {@code @FeignClient} has it already; add
- * it to any other with {@code Feign.builder().addCapability}.
+ * Enlists a Feign client's calls in the calling thread's run. It is added to every {@code @FeignClient} automatically.
+ * Add it to other clients with {@code Feign.builder().addCapability}.
  */
 public final class ConcordatFeignCapability implements Capability {
     @Override
@@ -41,7 +41,7 @@ public final class ConcordatFeignCapability implements Capability {
         };
     }
 
-    /** Refuses the calls of a run that a circuit breaker moves to another thread, before they are sent. */
+    /** Rejects a transactional call before it is sent if a circuit breaker has moved it to another thread. */
     @Override
     public InvocationHandlerFactory enrich(InvocationHandlerFactory factory) {
         return (target, methods) -> new FeignThreadCheck(factory, target, methods);
@@ -103,7 +103,7 @@ public final class ConcordatFeignCapability implements Capability {
                     original.charset(),
                     original.requestTemplate());
 
-            // Feign's default client ignores interrupts, so only this keeps a call from outlasting its run.
+            // Feign's default client ignores interrupts, so only the read timeout stops a call from outlasting its run.
             long left = message.timeout().toMillis();
             long readTimeout = options.readTimeoutMillis() == 0 ? left : Math.min(left, options.readTimeoutMillis());
             Request.Options withoutRedirects = new Request.Options(

@@ -17,19 +17,20 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 
 /**
- * Lets the calls of a {@code RestClient} or {@code RestTemplate} take part in the run of their thread. You need it only for
- * a client that is neither a bean nor from Spring Boot's builders, if you replace the request factory of such a builder,
- * or if a service answers the client with redirects.
+ * Enlists the calls of a {@code RestClient} or {@code RestTemplate} in the calling thread's run.
+ *
+ * <p>Beans and clients from Spring Boot's builders take part automatically. Add this interceptor yourself if you create
+ * a client some other way, if you replace such a builder's request factory, or if a service responds with redirects.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
     private static final String FIRST_CALL = FirstCall.class.getName();
 
     private static final String BALANCER = ConcordatInterceptor.class.getName() + ".balancer";
 
-    /** The initializer of the clients that take part. */
+    /** The request initializer installed on every client that takes part in transactions. */
     static final ClientHttpRequestInitializer BEGIN_CALL = ConcordatInterceptor::beginFirstCall;
 
-    /** The call that began with the creation of a request. A retry of the request finds it taken. */
+    /** The call begun when a request was created. Once it is taken, a retry of the request must begin a new call. */
     private record FirstCall(OutgoingCall call, AtomicBoolean taken) {}
 
     private final boolean mayFollowRedirects;
@@ -40,17 +41,20 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Returns the interceptor for a client with a request factory of your own. Turn off redirects in that factory first:
-     * the library cannot check it, and the run would commit without the work that came before a redirect. Add it as the last
-     * interceptor, because it may send a request again. As with every interceptor, the client then buffers its bodies.
+     * Returns the interceptor for a client with a custom request factory. You must disable redirects in that factory
+     * first. The library cannot verify this, and the run would commit without any work that a service did before
+     * redirecting.
+     *
+     * <p>Add this as the last interceptor, because it may resend requests. Like any interceptor, it makes the client
+     * buffer request bodies.
      */
     public static ConcordatInterceptor forFactoryWithoutRedirects() {
         return new ConcordatInterceptor(false);
     }
 
     /**
-     * A client with an interceptor buffers every body, also outside a run. So Spring Boot's clients get only an
-     * initializer, and their request factory does the rest; see {@link #switchInRun}.
+     * Adds only an initializer to a Spring Boot client, because an interceptor would make it buffer bodies even outside
+     * a run. The request factory does the rest; see {@link #switchInRun}.
      */
     @SuppressWarnings({"deprecation", "removal"})
     static void addTo(Object client) {
@@ -63,8 +67,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * The application may have replaced the request factory, and Spring does not tell. Then the header still keeps the
-     * service from committing alone, and the run fails because nobody has closed this call.
+     * Begins the call and sets a fallback header, in case the application has replaced the request factory, which we
+     * cannot detect. The header then prevents the service from committing on its own, and the unclosed call fails the
+     * run.
      */
     private static void beginFirstCall(HttpRequest request) {
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
@@ -89,8 +94,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Runs the interceptor of Spring Cloud's load balancer. A holding call is sent again until it reaches its holder, so
-     * the balancer must choose for each try. It is therefore left to {@link #intercept}, at the end of the chain.
+     * Runs Spring Cloud's load-balancing interceptor. In a holding run, a call is resent until it reaches its holder,
+     * and each attempt needs a fresh choice of replica. Balancing is then deferred to {@link #intercept}, at the end of
+     * the chain.
      */
     static ClientHttpResponse balance(
             ClientHttpRequestInterceptor balancer, HttpRequest request, byte[] body, ClientHttpRequestExecution rest)
@@ -133,7 +139,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         }
     }
 
-    /** Returns a request factory that has this interceptor only in a run. */
+    /** Returns a request factory that applies this interceptor only inside a run. */
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpRequestFactory> factories = (Transports<ClientHttpRequestFactory>) built;

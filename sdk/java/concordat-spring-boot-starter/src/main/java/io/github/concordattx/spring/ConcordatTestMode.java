@@ -13,11 +13,11 @@ import org.springframework.boot.autoconfigure.aop.AopAutoConfiguration;
 import org.springframework.context.annotation.Import;
 
 /**
- * Runs the transactions of a Spring test in {@link TestMode}, which needs no cluster. It works in test slices, and in
- * a {@code @Transactional} test, whose rollback also undoes the transactions that have committed inside it. Inject the
- * {@code TestMode} to force a retry or to see payloads.
+ * Runs a Spring test's transactions in {@link TestMode}, which needs no cluster. It works in test slices and in
+ * {@code @Transactional} tests, where the test's rollback also undoes the transactions committed during the test.
+ * Inject the {@code TestMode} to force a retry or inspect payloads.
  *
- * <p>No property turns this mode on, so no deployment can enable it by mistake.
+ * <p>Test mode deliberately has no configuration property, so a deployment cannot enable it by mistake.
  */
 @Documented
 @Inherited

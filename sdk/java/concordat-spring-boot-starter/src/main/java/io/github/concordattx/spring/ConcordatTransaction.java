@@ -11,30 +11,32 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Makes a method of a bean a {@link Transaction#call transaction function}: it commits together with the services that
- * it calls, and rolls back on any exception, also a checked one. On a class, it applies to all its methods.
+ * Runs a bean method as a {@link Transaction#call transaction function}. The method commits atomically with the
+ * services that it calls, and rolls back on any exception, including checked exceptions. On a class, the annotation
+ * applies to all methods.
  *
- * <p>It may also be {@code @Transactional}, and may call such methods, but a {@code @Transactional} method must not
- * start it. To choose an id, inject {@link Concordat} instead. Strings may contain {@code ${placeholders}}. An invalid
- * option stops the application's start.
+ * <p>The method may be {@code @Transactional} and may call such methods, but a transaction must not be started from
+ * inside a {@code @Transactional} method. To choose the transaction id, inject {@link Concordat} instead. String
+ * attributes may contain {@code ${placeholders}}. Invalid options cause a startup failure.
  */
 @Documented
 @Inherited
 @Target({ElementType.METHOD, ElementType.TYPE})
 @Retention(RetentionPolicy.RUNTIME)
 public @interface ConcordatTransaction {
-    /** See {@link Transaction#name}. The default is the name of the class and the method. */
+    /** The transaction's {@link Transaction#name name}. Defaults to the class and method name. */
     String name() default "";
 
-    /** Limits one run, to at most 60 s. Without a retry, a run waits for a lock for a quarter to a half of this. */
+    /** The time limit per run, at most 60 s. A run that cannot be retried waits 25% to 50% of this for a lock. */
     String timeout() default "10s";
 
-    /** Limits all runs together, so raise it along with a timeout of more than 30 s. */
+    /** The total time limit, including retries. Raise it too if you set a timeout of more than 30 s. */
     String deadline() default "30s";
 
     /**
-     * How often the method runs again after a conflict. A retry gets the same arguments, with all that the failed run
-     * has changed in them. So pass ids instead of entities, and leave side effects to {@link Concordat#afterCommit}.
+     * The maximum number of retries after a conflict. A retry receives the same argument objects, including any changes
+     * that the failed run made to them. Pass ids instead of entities, and defer side effects with
+     * {@link Concordat#afterCommit}.
      */
     int maxRetries() default 0;
 
@@ -42,18 +44,18 @@ public @interface ConcordatTransaction {
     boolean hold() default false;
 
     /**
-     * Whether a run that has used only one database commits there directly, as a local transaction. That is faster, but
-     * the cluster has no record of it: see {@link Transaction#onePhaseCommit} for what that gives up.
+     * Whether a run that used only one database commits directly. This is faster, but the cluster keeps no record of
+     * the commit. See {@link Transaction#onePhaseCommit} for the trade-offs.
      */
     boolean onePhaseCommit() default false;
 
     /**
-     * The isolation level in the caller's own databases. {@link Isolation#SERIALIZABLE} holds across databases, and
-     * every called route must declare it too: see {@link Transaction#isolation}. It has more conflicts,
-     * so also set {@link #maxRetries}.
+     * The isolation level in the caller's own databases. {@link Isolation#SERIALIZABLE} applies across databases, and
+     * every called route must declare it too; see {@link Transaction#isolation}. That level causes more conflicts, so
+     * also set {@link #maxRetries}.
      */
     Isolation isolation() default Isolation.DEFAULT;
 
-    /** Exceptions, with their subclasses, after which the transaction commits. They are thrown after the commit. */
+    /** Exception types, including subclasses, that do not cause a rollback. They are rethrown after the commit. */
     Class<? extends Throwable>[] noRollbackFor() default {};
 }

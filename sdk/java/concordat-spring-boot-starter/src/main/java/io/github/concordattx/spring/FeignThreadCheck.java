@@ -12,10 +12,11 @@ import java.util.Map;
 import org.springframework.util.ReflectionUtils;
 
 /**
- * Fails a run if the circuit breaker of a Feign client moves a call to another thread, where it would commit alone.
+ * Fails the run if a Feign client's circuit breaker moves a call to another thread, where the call would bypass the
+ * transaction.
  *
- * <p>Propagating the run to that thread would not be safe. When the breaker's time limit expires, the fallback runs while
- * the call continues, and both would commit.
+ * <p>Propagating the run to that thread would be unsafe. When the breaker's time limit expires, the fallback runs while
+ * the call continues, and the work of both would commit.
  */
 final class FeignThreadCheck implements InvocationHandler {
     private static final String REFUSAL = "a circuit breaker has moved the call to another thread, where it would"
@@ -38,13 +39,13 @@ final class FeignThreadCheck implements InvocationHandler {
     @SuppressWarnings("ReferenceEquality")
     public Object invoke(Object proxy, Method method, Object[] args) throws Throwable {
         if (ReflectionUtils.isEqualsMethod(method)) {
-            return proxy == args[0]; // Feign's handlers would not recognize this one as their own.
+            return proxy == args[0]; // Feign's own equals would not recognize this handler.
         }
         if (!methods.containsKey(method)) {
             return unchecked.invoke(proxy, method, args);
         }
         if (!Concordat.inTransaction()) {
-            OutgoingCall.begin(); // This begins nothing, but throws in a guarded task, such as an @Async method.
+            OutgoingCall.begin(); // Called only because it throws in a guarded task, such as an @Async method.
             return unchecked.invoke(proxy, method, args);
         }
 
@@ -60,7 +61,7 @@ final class FeignThreadCheck implements InvocationHandler {
 
         return args -> {
             if (!Thread.currentThread().equals(owner)) {
-                failRun.run(); // A fallback would hide the exception.
+                failRun.run(); // Throwing is not enough, because a fallback would swallow the exception.
                 throw new IllegalStateException(REFUSAL);
             }
             return send.invoke(args);

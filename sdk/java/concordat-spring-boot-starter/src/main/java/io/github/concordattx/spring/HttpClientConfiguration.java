@@ -34,8 +34,8 @@ import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
 /**
- * Adds the adapters to the HTTP clients that Spring Boot and Spring Cloud build. Spring Boot 4 has moved the types for
- * that to other packages without changing their methods, so they are found by name.
+ * Installs the adapters in HTTP clients built by Spring Boot and Spring Cloud. The customizer and builder types are
+ * looked up by name, because Spring Boot 4 moved them to other packages without changing their methods.
  */
 @Configuration(proxyBeanMethods = false)
 @Import(HttpClientConfiguration.Customizers.class)
@@ -45,8 +45,8 @@ final class HttpClientConfiguration {
     static final boolean WEB_CLIENT = ClassPath.has("org.springframework.web.reactive.function.client.WebClient");
 
     /**
-     * Null without WebFlux, which the adapter of this builder needs, and in Spring Boot 3.4. That version's {@code
-     * WebClient.Builder} then takes part like any other bean with a connector of its own.
+     * Spring Boot's connector builder type. It is null without WebFlux, and in Spring Boot 3.4, whose
+     * {@code WebClient.Builder} is therefore treated like any bean with a custom connector.
      */
     private static final Class<?> CONNECTOR_BUILDER =
             WEB_CLIENT ? bootType("http.client.reactive.ClientHttpConnectorBuilder") : null;
@@ -54,8 +54,8 @@ final class HttpClientConfiguration {
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
         public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
-            // Older versions lack the attributes of a request, and the builder of request factories. With a newer
-            // one the names below might match nothing, and calls would silently commit alone.
+            // Older versions lack request attributes and the request factory builder. In a newer version, the names
+            // below might match nothing, and calls would silently bypass the transaction.
             String version = SpringBootVersion.getVersion();
             Assert.state(
                     Stream.of("3.4.", "3.5.", "4.").anyMatch(version::startsWith),
@@ -109,7 +109,7 @@ final class HttpClientConfiguration {
         return new HttpClientPostProcessor(ConcordatProperties.bind(environment).excludedClients(), beans);
     }
 
-    /** Adapts each transport. One that follows redirects gets a twin that does not, for runs; see {@link Transports}. */
+    /** Wraps Spring Boot's transport builders, so that runs use a copy without redirects; see {@link Transports}. */
     @Bean
     static BeanPostProcessor concordatTransports(ConfigurableListableBeanFactory beans) {
         Class<?> factoryBuilder = bootType("http.client.ClientHttpRequestFactoryBuilder");

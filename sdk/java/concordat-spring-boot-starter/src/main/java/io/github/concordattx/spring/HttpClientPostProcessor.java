@@ -18,18 +18,18 @@ import org.springframework.core.ReactiveAdapterRegistry;
 import org.springframework.util.Assert;
 
 /**
- * Lets every bean that is one of Spring's HTTP clients take part, however it was made, unless the application has
- * excluded it. Otherwise the calls of a client that was made with {@code new} would silently commit alone.
+ * Adapts every Spring HTTP client bean that the application has not excluded, regardless of how it was created. Without
+ * this, a client created with {@code new} would silently bypass the transaction.
  */
 final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
     private static final String PROPERTY = "concordat.excluded-clients";
 
-    /** Knows one family of clients, whose classes may be missing. */
+    /** Handles one family of clients, whose classes may be absent from the class path. */
     interface Adapter {
-        /** Returns the bean that takes part, or any other bean as it is. */
+        /** Returns the adapted client, or the unchanged bean if it is not in this family. */
         Object adapt(Object bean);
 
-        /** Returns the bean that takes no part, or null for a bean of another family. */
+        /** Returns a client that stays out of transactions, or null if the bean is not in this family. */
         Object exclude(Object bean);
     }
 
@@ -49,7 +49,7 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
         }
     }
 
-    /** Other post-processors may need a client, and it would be created before an unordered one is in place. */
+    /** Registers this post-processor early, so that it also sees clients that other post-processors depend on. */
     @Override
     public int getOrder() {
         return LOWEST_PRECEDENCE;
@@ -78,7 +78,7 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
                         .anyMatch(excluded::contains);
     }
 
-    /** A Feign client or an HTTP interface sends its request during the method, so that can be outside work. */
+    /** Excludes a Feign client or HTTP interface by running its methods, which send the requests, as outside work. */
     private static Object excludeInterface(Object bean, String name) {
         Assert.state(
                 Proxy.isProxyClass(bean.getClass()),
@@ -102,7 +102,7 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
         return factory.getProxy(bean.getClass().getClassLoader());
     }
 
-    /** After a misspelled name, a foreign server would get the signed header. */
+    /** Checks that each excluded name exists. A typo would send the signed header to a third-party server. */
     @Override
     public void afterSingletonsInstantiated() {
         for (String name : excluded) {

@@ -38,7 +38,8 @@ final class OutsideHttpRequest extends HttpRequestWrapper implements ClientHttpR
 
     @Override
     public ClientHttpResponse execute() throws IOException {
-        // An interceptor may have moved a call of a run to this thread. Without its header it would commit alone.
+        // An interceptor may have moved a transactional call to this thread. Keep its header, or the service would
+        // commit on its own.
         if (!ConcordatInterceptor.takesPart(request)) {
             SpringHeaders.removeCopiedTransaction(request.getHeaders());
         }

@@ -18,13 +18,12 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 
 /**
- * Adapts the beans of {@code RestTemplate}, {@code RestClient} and its builder. A client with an interceptor buffers
- * every body, so they get {@link ConcordatInterceptor} only for the calls of a run.
+ * Adapts {@code RestTemplate}, {@code RestClient} and {@code RestClient.Builder} beans. Any interceptor makes a client
+ * buffer request bodies, so {@link ConcordatInterceptor} is applied only to calls inside a run.
  */
 @SuppressWarnings({"deprecation", "removal"})
 final class RestClientBeans implements HttpClientPostProcessor.Adapter {
-    // These initializers only mark a client. Unlike a bean's name, a mark passes on to the clients that are built from
-    // it.
+    // These two no-op initializers are markers. Unlike a bean name, a marker is inherited by derived clients.
     private static final ClientHttpRequestInitializer EXCLUDED = request -> {};
     private static final ClientHttpRequestInitializer OWN_FACTORY = request -> {};
 
@@ -33,7 +32,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
 
     @Override
     public Object adapt(Object bean) {
-        // The getters of a mock return null.
+        // The null checks skip mocks, whose getters return null.
         if (bean instanceof RestTemplate template && template.getRequestFactory() != null) {
             adapt(template);
         } else if (bean instanceof RestClient client && client.mutate() != null) {
@@ -46,7 +45,10 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         return bean;
     }
 
-    /** Spring 7 chains interceptors through their default methods, whose own call of intercept would bypass a proxy. */
+    /**
+     * Redirects all interceptor methods, not just intercept. Spring 7 chains interceptors through default methods,
+     * whose internal calls to intercept would bypass the proxy.
+     */
     private static Object adaptBalancer(ClientHttpRequestInterceptor balancer) {
         ClientHttpRequestInterceptor adapted =
                 (request, body, rest) -> ConcordatInterceptor.balance(balancer, request, body, rest);
@@ -87,7 +89,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         initializers.add(EXCLUDED);
     }
 
-    /** The factory of Spring Boot's builders has the interceptor already. */
+    /** Returns false for excluded clients, and for Spring Boot's, whose request factory includes the interceptor. */
     private static boolean needsInterceptor(List<ClientHttpRequestInitializer> initializers) {
         boolean isFromBoot =
                 initializers.contains(ConcordatInterceptor.BEGIN_CALL) && !initializers.contains(OWN_FACTORY);
@@ -100,7 +102,9 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         }
     }
 
-    /** The interceptor goes into the request factory. There it stays last, although Spring Cloud adds its own later. */
+    /**
+     * Installs the interceptor in the request factory, so that it runs last even if Spring Cloud adds another later.
+     */
     private static void adapt(RestTemplate template) {
         List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
         boolean redirectsAreOff = others.removeIf(ConcordatInterceptor.class::isInstance);
@@ -125,7 +129,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         ClientHttpRequestFactory choice =
                 (uri, method) -> (Concordat.inTransaction() ? inRun : factory).createRequest(uri, method);
 
-        // Applications cast the factory to its class to set timeouts. A proxy keeps that class where it can.
+        // Applications downcast the factory to set timeouts, so preserve its class with a proxy where possible.
         int modifiers = ClassUtils.getMethod(factory.getClass(), "createRequest", URI.class, HttpMethod.class)
                 .getModifiers();
         if (Modifier.isFinal(modifiers) || factory instanceof BeanProxies.Intercepted) {
@@ -139,7 +143,9 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
                         : call.proceed());
     }
 
-    /** A {@code RestClient} does not reveal its factory. So it gets a twin with the interceptor, which serves the runs. */
+    /**
+     * A {@code RestClient} does not expose its factory, so build a copy with the interceptor and use it inside runs.
+     */
     private static RestClient adapt(RestClient client) {
         if (client instanceof BeanProxies.Intercepted || !needsInterceptor(initializers(client.mutate()))) {
             return client;

@@ -13,12 +13,12 @@ import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
 
-/** Sends the requests of one call of a {@code RestClient} or {@code RestTemplate}. */
+/** Sends the requests for one {@code RestClient} or {@code RestTemplate} call. */
 final class RestTransport implements Transport<ClientHttpResponse> {
-    /** The attribute by which the request factory finds the transport of a request. */
+    /** The request attribute through which the request factory finds this transport. */
     static final String ATTRIBUTE = RestTransport.class.getName();
 
-    /** Spring Boot's request factory sets this, because only it knows what the application has configured. */
+    /** Set by the wrapper around Spring Boot's request factory, which knows the application's redirect setting. */
     volatile boolean wantsRedirects;
 
     volatile boolean newConnection;
@@ -62,7 +62,7 @@ final class RestTransport implements Transport<ClientHttpResponse> {
         }
     }
 
-    /** The original stays as it is, because an outer interceptor may retry it. */
+    /** Builds a new request instead of modifying the original, which an outer interceptor may retry. */
     private HttpRequest toRequest(Message message) {
         HttpHeaders headers = new HttpHeaders();
         SpringHeaders.putAll(message.headers(), headers);

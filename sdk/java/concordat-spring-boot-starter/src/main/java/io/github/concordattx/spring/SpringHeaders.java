@@ -8,7 +8,7 @@ import java.util.Map;
 import java.util.TreeMap;
 import org.springframework.http.HttpHeaders;
 
-/** Uses only those methods of {@link HttpHeaders} that have the same signature in Spring 6 and 7. */
+/** Helpers for {@link HttpHeaders}, limited to methods whose signatures are the same in Spring 6 and 7. */
 final class SpringHeaders {
     private SpringHeaders() {}
 
@@ -27,7 +27,7 @@ final class SpringHeaders {
         from.forEach((name, values) -> to.put(name, new ArrayList<>(values)));
     }
 
-    /** An empty list sends nothing. */
+    /** Suppresses a transaction header copied from an incoming request. A header with no values is not sent. */
     static void removeCopiedTransaction(HttpHeaders headers) {
         if (headers.getFirst(OutgoingCall.TRANSACTION) != null) {
             headers.put(OutgoingCall.TRANSACTION, new ArrayList<>());

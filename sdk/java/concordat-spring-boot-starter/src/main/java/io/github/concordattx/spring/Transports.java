@@ -5,9 +5,10 @@ import java.util.function.Supplier;
 import org.springframework.util.function.SingletonSupplier;
 
 /**
- * A request factory or connector that Spring Boot has built, and its variations for the calls of a run.
+ * A request factory or connector built by Spring Boot, plus the variants that transactional calls need: a twin that
+ * does not follow redirects, and spares that open new connections.
  *
- * @param <T> the factory's or connector's type
+ * @param <T> the type of the factory or connector
  */
 final class Transports<T> {
     final T configured;
@@ -15,7 +16,7 @@ final class Transports<T> {
     private final Supplier<T> twin;
     private final SpareClients<T> spares;
 
-    /** The builder returns a new one with the same settings, except that it follows no redirects. */
+    /** {@code builder} must create a new instance with the same settings, but with redirects disabled. */
     Transports(T configured, boolean followsRedirects, Supplier<T> builder) {
         this.configured = configured;
         this.followsRedirects = followsRedirects;
@@ -23,12 +24,12 @@ final class Transports<T> {
         spares = new SpareClients<>(builder);
     }
 
-    /** The JDK's client forbids the header "Connection: close", which makes any other open a new connection. */
+    /** Returns whether "Connection: close" can force a new connection. Only the JDK's client forbids that header. */
     boolean canCloseConnections() {
         return !configured.getClass().getSimpleName().startsWith("JdkClientHttp");
     }
 
-    /** Returns one that follows no redirects: the run would commit without the work that came before an unseen one. */
+    /** Returns an instance that does not follow redirects, whose receipts would otherwise be lost. */
     T forRun(boolean newConnection) {
         return newConnection && !canCloseConnections() ? spares.next() : twin.get();
     }

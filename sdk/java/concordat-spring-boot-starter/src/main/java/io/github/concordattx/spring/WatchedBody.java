@@ -7,11 +7,11 @@ import java.io.EOFException;
 import java.io.IOException;
 import java.io.InputStream;
 
-/** The body of a response, which tells its call if it breaks off. */
+/** Wraps a response body, and reports read errors and truncation to its {@link OutgoingCall}. */
 final class WatchedBody extends InputStream {
     private final InputStream body;
     private final OutgoingCall call;
-    /** How many of the announced bytes have not arrived yet. It is not positive if the length is unknown. */
+    /** The number of bytes still expected according to Content-Length. Zero or negative if the length is unknown. */
     private long missing;
 
     private volatile boolean closed;
@@ -39,7 +39,7 @@ final class WatchedBody extends InputStream {
         if (count >= 0) {
             missing -= count;
         } else if (missing > 0) {
-            // HttpURLConnection reports an ordinary end here, and the application then gets an error from its parser.
+            // HttpURLConnection reports truncation as a normal end of stream, but the application's parser will fail.
             report(new EOFException("the last " + missing + " bytes are missing"));
         }
         return count;

@@ -9,7 +9,7 @@ import org.springframework.http.HttpMethod;
 import org.springframework.http.HttpStatusCode;
 import org.springframework.http.client.ClientHttpResponse;
 
-/** A response of a {@code RestClient} or {@code RestTemplate} with a {@link WatchedBody}. */
+/** A {@code RestClient} or {@code RestTemplate} response whose body is wrapped in a {@link WatchedBody}. */
 final class WatchedResponse implements ClientHttpResponse {
     private final ClientHttpResponse response;
     private final OutgoingCall call;
@@ -36,7 +36,7 @@ final class WatchedResponse implements ClientHttpResponse {
             throw e;
         }
 
-        // A buffered body has arrived already, and the application may ask for it again to read it twice.
+        // Do not wrap or cache a buffered body. It has fully arrived, and the application may want to reread it.
         if (body instanceof ByteArrayInputStream) {
             return body;
         }

@@ -7,19 +7,19 @@ import java.util.List;
 import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
 import org.springframework.web.reactive.function.client.WebClient;
 
-/** Adapts the beans of {@code WebClient} and its builder. */
+/** Adapts {@code WebClient} and {@code WebClient.Builder} beans. */
 final class WebClientBeans implements HttpClientPostProcessor.Adapter {
-    /** It only marks a client. Unlike a bean's name, a mark passes on to the clients that are built from it. */
+    /** A no-op filter that marks excluded clients. Unlike a bean name, it is inherited by derived clients. */
     private static final ExchangeFilterFunction EXCLUDED = (request, next) -> next.exchange(request);
 
     @Override
     public Object adapt(Object bean) {
-        // The methods of a mock return null.
+        // The null checks skip mocks, whose methods return null.
         if (bean instanceof WebClient.Builder builder && builder.clone() != null && needsFilter(builder)) {
             return BeanProxies.afterBuild(builder, WebClient.Builder.class, this::adapt);
         }
         if (bean instanceof WebClient client && client.mutate() != null && needsFilter(client.mutate())) {
-            // As in Spring Boot's builder, the filter comes first. So a load balancer chooses again for each try.
+            // Put the filter first, as in Spring Boot's builder, so that each resend goes through the load balancer.
             return client.mutate()
                     .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW)))
                     .build();

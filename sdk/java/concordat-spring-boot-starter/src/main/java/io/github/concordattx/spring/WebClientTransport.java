@@ -20,26 +20,26 @@ import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 import reactor.util.context.ContextView;
 
-/** Sends the requests of one call of a {@code WebClient}, and blocks for their responses. */
+/** Sends the requests for one {@code WebClient} call, blocking until each response arrives. */
 final class WebClientTransport implements Transport<ClientResponse> {
-    /** The attribute by which a second filter finds the transport of a request. */
+    /** The request attribute through which a second instance of the filter finds this transport. */
     static final String ATTRIBUTE = WebClientTransport.class.getName();
 
     /** What the application expects its connector to do with a redirect. */
     enum RedirectPolicy {
-        /** Spring Boot's connector would have said, so the application has replaced it. */
+        /** No policy was reported, which means that the application has replaced Spring Boot's connector. */
         UNKNOWN,
-        /** The connector is the application's, and the service is told not to redirect. */
+        /** A custom connector might follow redirects, so the service is told not to send any. */
         MAY_FOLLOW,
         FOLLOW,
         DONT_FOLLOW
     }
 
-    /** An encoded body. Its type may have a multipart boundary that belongs to these bytes. */
+    /** An encoded body. The content type is kept with the bytes, because it may contain their multipart boundary. */
     @SuppressWarnings("ArrayRecordComponent")
     private record Body(byte[] bytes, MediaType type) {}
 
-    /** Spring Boot's connector sets this, or else a filter that the application has added. */
+    /** Set by Spring Boot's connector, or else by a filter that the application added. */
     final AtomicReference<RedirectPolicy> policy;
 
     private final ClientRequest original;

@@ -27,13 +27,18 @@ import org.apache.dubbo.rpc.model.ApplicationModel;
 import org.apache.dubbo.rpc.support.RpcUtils;
 
 /**
- * Lets the calls of a reference take part in the run of their thread. A call passes this filter twice. Before the cluster
- * chooses a provider, the filter begins the library's call, which may need several providers to find a hold. After that
- * choice, it hands each try to {@link Tries}.
+ * Enlists a Dubbo reference's calls in the current thread's run.
+ *
+ * <p>Each call passes through this filter twice. Before the Dubbo cluster selects a provider, the filter begins the
+ * {@link OutgoingCall}, which may contact several providers to find a hold. After the selection, the filter records
+ * each request in {@link Tries}.
  */
 @Activate(group = CommonConstants.CONSUMER, order = Integer.MAX_VALUE)
 public final class ConsumerFilter implements ClusterFilter, Filter {
-    /** These return one response of several, or try again after the run has ended. The other work would be lost. */
+    /**
+     * Cluster strategies that would lose work, because they either return only one of several responses or retry after
+     * the run has ended.
+     */
     private static final Set<String> UNFIT_CLUSTERS = Set.of("broadcast", "forking", "failback");
 
     private static final String TRACE_PARENT = "traceparent";
@@ -64,7 +69,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         }
     }
 
-    /** The provider runs on this thread, and so inside this thread's request and local transactions, like any bean. */
+    /** Calls an in-JVM provider. Like any bean, it runs on this thread and shares its request and transactions. */
     private static Result callInJvm(Invoker<?> next, Invocation invocation) {
         if (Concordat.inTransaction() && next.getUrl().getParameter(Constants.ASYNC_KEY, false)) {
             throw refuse(next.getUrl(), invocation, "with async=true, a provider in this JVM runs on another thread");
@@ -72,7 +77,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         return next.invoke(invocation);
     }
 
-    /** No caller would commit the work of a header that the application has copied. */
+    /** Strips any copied transaction header, which would make the provider prepare work that is never committed. */
     private static Result callWithoutTransaction(Invoker<?> next, Invocation invocation) {
         Wire.removeTransaction(invocation.getObjectAttachments());
         Wire.removeTransaction(RpcContext.getClientAttachment().getObjectAttachments());
@@ -90,7 +95,8 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         }
 
         Wire.removeTransaction(invocation.getObjectAttachments());
-        // Dubbo has copied the provider's own parent, which the library would take for the work of a tracer.
+        // Dubbo forwards the traceparent of the incoming call. Remove it, or the library would assume that a tracer had
+        // already set the header for this call.
         invocation
                 .getObjectAttachments()
                 .remove(TRACE_PARENT, RpcContext.getServerAttachment().getAttachment(TRACE_PARENT));
@@ -111,7 +117,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         }
     }
 
-    /** Fails the run too, because a mock or the cluster failsafe may swallow the exception. */
+    /** Builds the exception and also fails the run, because a mock or the failsafe strategy may swallow it. */
     static RpcException refuse(URL url, Invocation invocation, String reason) {
         String message = Wire.path(url, invocation) + " cannot take part in a transaction: " + reason
                 + ". Make it an ordinary call. If its work may commit alone, wrap the call in Concordat.outside";

@@ -23,17 +23,18 @@ import org.apache.dubbo.rpc.RpcInvocation;
 import org.apache.dubbo.rpc.cluster.ClusterInvoker;
 
 /**
- * Sends the requests of one call. The value of a response returns the call's result, or throws its exception.
+ * Sends the requests of one Dubbo call. The response value is a supplier that returns the call's result or throws its
+ * exception.
  *
- * <p>It also waits for an asynchronous call. What the application chains to the future then runs on its own thread, in the
- * transaction, and not on one of Dubbo's, where it would commit alone.
+ * <p>The transport blocks even for asynchronous calls. Callbacks chained to the future therefore run on the
+ * application's thread, inside the transaction. On a Dubbo thread, their work would commit on its own.
  */
 final class DubboTransport implements Transport<Supplier<Result>> {
     private final Invoker<?> next;
     private final RpcInvocation original;
     private final URL consumerUrl = RpcContext.getServiceContext().getConsumerUrl();
 
-    /** The latest try. If the call has begun a hold, its provider has that hold. */
+    /** The most recent request. If the call began a hold, this request's provider is the holder. */
     private volatile Tries.Try latest;
 
     private int turn = ThreadLocalRandom.current().nextInt(Short.MAX_VALUE);
@@ -59,7 +60,8 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         invocation.addObjectAttachments(original.getObjectAttachments());
         addHeaders(message, invocation);
 
-        RpcContext.getServiceContext().setConsumerUrl(consumerUrl); // An asynchronous try has cleared it.
+        // An earlier asynchronous request may have cleared the URL.
+        RpcContext.getServiceContext().setConsumerUrl(consumerUrl);
         Response<Supplier<Result>> response = receive(tries, () -> {
             if (!(next instanceof ClusterInvoker<?> cluster)) { // A service mesh chooses the provider.
                 return tries.invoke(next, invocation);
@@ -77,8 +79,8 @@ final class DubboTransport implements Transport<Supplier<Result>> {
     }
 
     /**
-     * A provider was busy, or did not have the hold. The load balancer may choose the same one forever, as with sticky or
-     * consistenthash, so the providers that the routers allow now take turns.
+     * Selects another provider after one was busy or was not the holder. A sticky or consistenthash load balancer would
+     * keep choosing the same provider, so this uses round-robin over the providers that the routers allow.
      */
     private Invoker<?> nextProvider(ClusterInvoker<?> cluster, Invocation invocation) {
         List<? extends Invoker<?>> providers = cluster.getDirectory().list(invocation).stream()
@@ -87,7 +89,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         return providers.isEmpty() ? cluster : providers.get(turn++ % providers.size());
     }
 
-    /** Goes straight to the provider that has the hold, also if that has left the registry for a graceful stop. */
+    /** Ends the hold by calling its provider directly, even if that provider has unregistered to shut down. */
     private Response<Supplier<Result>> endHold(Message message) throws IOException {
         Tries.Try first = latest;
         RpcInvocation echo = copy(first.invocation, Wire.END_OF_HOLD, new Class<?>[] {Object.class}, new Object[] {""});
@@ -99,7 +101,8 @@ final class DubboTransport implements Transport<Supplier<Result>> {
                 echo.setObjectAttachment(key, first.invocation.getObjectAttachment(key));
             }
         }
-        // The reference's timeout is meant for its methods, and a prepare may wait for other services.
+        // Override the reference's timeout. It is sized for the application's methods, whereas a prepare may have to
+        // wait for other services.
         echo.setAttachment(
                 CommonConstants.TIMEOUT_KEY, String.valueOf(message.timeout().toMillis()));
 
@@ -113,7 +116,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         }
     }
 
-    /** Each request has an invocation of its own, because Dubbo may still be encoding that of a try that has timed out. */
+    /** Copies an invocation for a new request. Dubbo may still be encoding the previous one if it timed out. */
     private static RpcInvocation copy(Invocation of, String method, Class<?>[] types, Object[] arguments) {
         return new RpcInvocation(
                 of.getTargetServiceUniqueName(),

@@ -13,8 +13,8 @@ import org.apache.dubbo.rpc.Result;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 /**
- * The provider's last filter, which joins the transaction. So a call has passed authentication before it joins, and the
- * library sees the method's exception before another filter can turn it into a value.
+ * Joins the transaction on the provider side. This filter runs last, so a call is authenticated before it joins, and
+ * the library sees the method's exception before another filter can convert it to a return value.
  */
 @Activate(group = CommonConstants.PROVIDER, order = Integer.MAX_VALUE)
 public final class HandlerFilter implements Filter {

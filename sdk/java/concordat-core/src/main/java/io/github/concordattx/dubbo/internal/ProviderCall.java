@@ -11,12 +11,12 @@ import org.apache.dubbo.rpc.Invocation;
 import org.apache.dubbo.rpc.Invoker;
 import org.apache.dubbo.rpc.Result;
 
-/** A call that has reached a provider with a transaction. {@link ResponseFilter} and {@link HandlerFilter} share it. */
+/** The provider-side state of a transactional call, shared by {@link ResponseFilter} and {@link HandlerFilter}. */
 final class ProviderCall {
     private final Settings.Provider provider;
     private final Transport.Headers headers;
 
-    // At most one of these is set.
+    // The joined request, until it finishes. At most one of {@code incoming} and {@code answer} is set.
     private volatile IncomingRequest incoming;
     private volatile IncomingRequest.Reply answer;
 
@@ -43,7 +43,8 @@ final class ProviderCall {
             try {
                 incoming = provider.service().join(provider.routes().apply(path), "POST", path, headers);
             } catch (Service.Answered answered) {
-                // The response gets another exception later. This one is checked, so Dubbo does not log it as an error.
+                // This exception is a placeholder that respond() replaces. It is a checked exception, so Dubbo does not
+                // log it as an error.
                 answer = answered.reply();
                 return AsyncRpcResult.newDefaultAsyncResult(answered, invocation);
             }
@@ -90,7 +91,7 @@ final class ProviderCall {
         }
     }
 
-    /** Returns null if the library has nothing to say, as when another filter has answered before the handler. */
+    /** Finishes the request. Returns null if there is no reply, as when another filter bypassed the handler. */
     synchronized IncomingRequest.Reply finish(int status) {
         if (incoming != null) {
             answer = incoming.finish(status);

@@ -13,8 +13,8 @@ import org.apache.dubbo.rpc.RpcContext;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 /**
- * The provider's first filter after those that set up Dubbo's context. It hides the header, ends holds, and prepares the
- * work when all other filters have had their say about the response.
+ * The outermost provider filter, apart from the filters that set up Dubbo's context. It hides the transaction header,
+ * ends holds, and prepares the work once all other filters have processed the response.
  */
 @Activate(group = CommonConstants.PROVIDER, order = Integer.MIN_VALUE + 1)
 public final class ResponseFilter implements Filter, BaseFilter.Listener {
@@ -34,7 +34,8 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
             return Concordat.callOutside(() -> next.invoke(invocation));
         }
 
-        // Dubbo passes a provider's attachments on to its calls. That service would prepare work that nobody commits.
+        // Dubbo forwards a provider's attachments to the services that it calls. Remove the header, or those services
+        // would prepare work that is never committed.
         String problem = problem(invocation);
         Wire.removeTransaction(invocation.getObjectAttachments());
         Wire.removeTransaction(RpcContext.getServerAttachment().getObjectAttachments());
@@ -50,15 +51,16 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
                 : result;
     }
 
-    /** Returns why the call cannot even reach the service, or null. */
+    /** Returns the reason to reject the call before joining its transaction, or null if there is none. */
     private String problem(Invocation invocation) {
         if (settings.provider == null) {
             return "this provider takes no part in transactions. Enable Concordat's starter in it, or without Spring call"
                     + " ConcordatDubbo.serve. If its work may commit alone, wrap the call in Concordat.outside";
         }
 
-        // An application without the library passes the header on, and this provider's receipts back. Its caller would
-        // take those for the application's own, and never learn that it has committed alone.
+        // An intermediate application without the library forwards the header to us, and our receipts to its caller.
+        // The caller would accept those receipts and never notice that the intermediate application had committed on
+        // its own.
         String signer = invocation.getAttachment(Wire.SENDER);
         String sender = invocation.getAttachment(CommonConstants.REMOTE_APPLICATION_KEY);
         if (signer != null && sender != null && !signer.equals(sender)) {
@@ -97,8 +99,9 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
     }
 
     /**
-     * If a result has an exception at once, the server of Triple sends that without the attachments. The caller would miss
-     * a conflict, and could not find a hold. So this result shows its exception only to listeners, as an asynchronous one does.
+     * A result that reveals its exception only to listeners, as an asynchronous result does. If a result fails
+     * synchronously, the Triple server sends the exception without the attachments, so the caller could neither detect
+     * a conflict nor locate a hold.
      */
     @SuppressWarnings("serial")
     private static final class TripleResult extends AsyncRpcResult {

@@ -6,7 +6,10 @@ import java.util.Set;
 import java.util.function.Function;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
-/** What a Dubbo application has configured. Dubbo creates the filters itself, and may do so before that. */
+/**
+ * The configuration of one Dubbo application. It is mutable because Dubbo may instantiate the filters before the
+ * application has configured them.
+ */
 public final class Settings {
     public record Provider(Service service, Function<String, Route> routes) {}
 

@@ -14,18 +14,18 @@ import org.apache.dubbo.rpc.RpcException;
 import org.apache.dubbo.rpc.support.RpcUtils;
 
 /**
- * The tries that a cluster makes for one request, as seen directly in front of each provider. What the cluster returns
- * does not tell enough: Dubbo drops the attachments of a response with an RpcException, and the cluster failsafe turns a
- * lost response into null.
+ * Records each request (a <em>try</em>) that a Dubbo cluster sends to a provider for one invocation. The cluster's own
+ * result is not enough: Dubbo drops the attachments of a response that contains an RpcException, and the failsafe
+ * strategy turns a lost response into null.
  *
- * <p>A try that the cluster failover repeats is safe, like a request that a proxy repeats. Only the receipts of the last
- * try count, so what an earlier one has prepared is rolled back.
+ * <p>Retries by the failover strategy are safe, like retries by a proxy. Only the last try's receipts count, so any
+ * work prepared by earlier tries is rolled back.
  */
 final class Tries {
     static final class Try {
         final Invoker<?> provider;
         final Invocation invocation;
-        /** With service discovery by application, a provider's URL reads the interface from here. */
+        /** With application-level service discovery, the provider's URL takes its interface name from this URL. */
         final URL consumerUrl = RpcContext.getServiceContext().getConsumerUrl();
 
         private volatile boolean succeeded;
@@ -37,7 +37,7 @@ final class Tries {
             this.invocation = invocation;
         }
 
-        /** Removes the receipts, or Dubbo would copy them over those of this service's own response. */
+        /** Records the response and removes its receipts, or Dubbo would overwrite this service's own with them. */
         private void receive(Result response) {
             if (response.getObjectAttachments().remove(Wire.RECEIPTS) instanceof String value) {
                 receipts = value;
@@ -46,7 +46,7 @@ final class Tries {
             answered = receipts != null || !isOutage(response.getException());
         }
 
-        /** The protocol Triple reports these in a response of its own making. */
+        /** Detects timeouts and network errors, which the Triple protocol reports as synthetic responses. */
         private static boolean isOutage(Throwable error) {
             return error instanceof RpcException e && (e.isTimeout() || e.isNetwork());
         }
@@ -60,12 +60,13 @@ final class Tries {
     }
 
     Result invoke(Invoker<?> provider, Invocation invocation) {
-        URL url = provider.getUrl(); // It has the settings of the provider too.
+        URL url = provider.getUrl(); // This URL includes the provider's settings.
         if (RpcUtils.isOneway(url, invocation)) {
             throw ConsumerFilter.refuse(url, invocation, "with return=false, it has no response");
         }
         if (Thread.currentThread().isInterrupted()) {
-            throw new RpcException(RpcException.BIZ_EXCEPTION, "the call was interrupted"); // This code stops failover.
+            // BIZ_EXCEPTION stops the failover strategy from retrying.
+            throw new RpcException(RpcException.BIZ_EXCEPTION, "the call was interrupted");
         }
 
         long left = Math.max(1, Duration.ofNanos(deadline - System.nanoTime()).toMillis());
@@ -88,7 +89,7 @@ final class Tries {
         return all.isEmpty() ? null : all.get(all.size() - 1);
     }
 
-    /** Returns whether the application may rely on work whose receipts are not those of the last try. */
+    /** Returns whether an earlier try also succeeded, so the application may rely on work that will not commit. */
     boolean haveSeveralResults() {
         return all.stream().filter(attempt -> attempt != last()).anyMatch(attempt -> attempt.succeeded);
     }
@@ -99,9 +100,9 @@ final class Tries {
     }
 
     /**
-     * Returns the HTTP status that means the same to the library.
+     * Maps the result to the equivalent HTTP status.
      *
-     * @param failed whether the application gets an exception
+     * @param failed whether the application receives an exception
      */
     int status(boolean failed) {
         Try last = last();

@@ -1,4 +1,2 @@
-/**
- * The filters, which Dubbo finds through META-INF/dubbo. They are public only so that it can create them.
- */
+/** The filters that Dubbo discovers through META-INF/dubbo. They are public only so that Dubbo can instantiate them. */
 package io.github.concordattx.dubbo.internal;

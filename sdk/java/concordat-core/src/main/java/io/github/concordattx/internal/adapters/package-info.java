@@ -1,7 +1,8 @@
 /**
- * A framework or driver is connected. The adapters that applications use by name are in the public packages {@code
- * http} and {@code servlet}, and in the Spring Boot starter. They need only the public API.
+ * Internal adapters that connect frameworks and drivers to the library. Adapters that applications use directly are in
+ * public packages such as {@code http} and {@code servlet}, and in the Spring Boot starter. Those depend only on the
+ * public API.
  *
- * <p>The rules are in {@code docs/design/libraries/adapters.md}.
+ * <p>See {@code docs/design/libraries/adapters.md} for the specification.
  */
 package io.github.concordattx.internal.adapters;

@@ -5,15 +5,16 @@ import java.sql.PreparedStatement;
 import java.sql.SQLException;
 
 /**
- * An execution of an application's statement that may share the round trip of the begin.
+ * An application statement that can be sent in the same round trip as the SQL that begins its branch.
  *
- * @param alone runs the statement without the begin
- * @param combiner prepares it together with the begin
- * @param result returns what {@code alone} would have, once the combined statement has moved past the prefix's results
+ * @param alone executes the statement by itself
+ * @param combiner prepares the statement with the begin as a prefix
+ * @param result returns the value that {@code alone} would have returned. Call it after skipping the prefix's results
+ *     in the combined statement
  */
 public record BeginCarrier<T>(Work<T, SQLException> alone, Combiner combiner, Work<T, SQLException> result)
         implements Work<T, SQLException> {
-    /** Prepares the statement behind other SQL, binds the statement's own parameters, and later closes it. */
+    /** Prepares the statement with an SQL prefix and binds its own parameters. The combiner also closes it later. */
     public interface Combiner {
         PreparedStatement prepareAfter(String prefix, int prefixParameters) throws SQLException;
     }

@@ -21,25 +21,26 @@ import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 
 /**
- * The one database transaction of a request in one database, from taking a connection to returning it. The lock
- * lets one thread at a time use the connection, and also guards its {@link Users}.
+ * A request's transaction in one database, from acquiring a connection to returning it. The branch's lock serializes
+ * access to the connection, and also guards the state of its {@link Users}.
  *
- * <p>In a hold, each call has an instance of its own, which takes over the connection from the one before.
+ * <p>In a hold, each call gets a new instance, which takes over the connection from the previous call's instance.
  */
 public final class Branch {
     private static final long POOL_WAIT = 1000;
     private static final int PING_SECONDS = 5;
 
-    /** Those who run statements in the branch. They decide what becomes of its connection afterwards. */
+    /** The sessions that execute statements in the branch. They determine whether its connection can be reused. */
     public interface Users {
         /**
-         * Returns false if a tenant or role could leak, because its reset was refused, undone, or has not come yet.
+         * Returns whether the connection's settings are as the application intended. If a reset was refused, rolled
+         * back or not yet sent, a tenant or role could leak to the next user.
          *
-         * @param finished whether the database transaction has ended without a rollback of their work
+         * @param finished whether the database transaction ended without rolling back the sessions' work
          */
         boolean leaveIntendedSettings(boolean finished);
 
-        /** Offers them the connection instead of the pool, and returns whether one will close it. */
+        /** Offers the connection to the sessions before it returns to the pool. Returns true if one takes ownership. */
         boolean take(Connection connection, boolean finished);
     }
 
@@ -51,34 +52,34 @@ public final class Branch {
 
     /** Null while the branch has no connection. */
     private volatile Dialect dialect;
-    /** The places for held branches in the pool, if this branch has one of them; or else null. */
+    /** The semaphore that limits the pool's held branches, or null if this branch holds no permit. */
     private Semaphore places;
 
     private boolean initialAutoCommit;
     private Isolation isolation = Isolation.DEFAULT;
     private Isolation connectionIsolation;
-    /** The application has set a lock timeout itself, and so expects its errors. */
+    /** Whether the application set its own lock timeout, and therefore expects lock timeout errors. */
     private boolean ownLockTimeout;
 
     private final AtomicInteger writeStatements = new AtomicInteger();
-    /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
+    /** Whether any statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
     private boolean mayHaveQueried;
-    /** What the request that began the branch has declared. */
+    /** Whether the request that began the branch was declared independent. */
     private boolean independent;
     /** The first failure of the run that happened in this database, or null. */
     private Failure ownFailure;
 
-    /** An earlier call of the hold has begun the database transaction. */
+    /** Whether an earlier call in the same hold began the database transaction. */
     private volatile boolean continued;
-    /** The call has ended, and the connection waits for the next one. */
+    /** Whether the call has ended and the connection is being kept for the hold's next call. */
     private boolean parked;
 
     private volatile boolean begun;
-    /** The database transaction has ended without a rollback of the application's work. */
+    /** Whether the database transaction ended without rolling back the application's work. */
     boolean finished;
-    /** The database has confirmed the rollback of the running branch. */
+    /** Whether the database confirmed the rollback of the unprepared branch. */
     boolean rolledBack;
-    /** Not null once the branch is prepared. */
+    /** Null until the branch is prepared. */
     volatile Receipt receipt;
 
     volatile boolean triedToPrepare;
@@ -97,7 +98,7 @@ public final class Branch {
         return dialect;
     }
 
-    /** Returns a condition of the branch's lock. */
+    /** Returns a new condition bound to the branch's lock. */
     public Condition newCondition() {
         return lock.newCondition();
     }
@@ -123,7 +124,7 @@ public final class Branch {
         return writeStatements() > 0;
     }
 
-    /** Returns how many statements have looked like writes. */
+    /** Returns the number of statements whose SQL looked like a write. */
     public int writeStatements() {
         return writeStatements.get();
     }
@@ -132,7 +133,7 @@ public final class Branch {
         return begun && !continued;
     }
 
-    /** Returns whether the work of the branch can still commit, and can still change. */
+    /** Returns whether the branch still accepts statements and can still commit. */
     public boolean isUsable() {
         return dialect != null && !finished && !parked && run.failure() == null;
     }
@@ -153,7 +154,7 @@ public final class Branch {
         });
     }
 
-    /** Does work for the application. The request does not prepare before it is done. */
+    /** Runs application work under the branch's lock. The request waits for such work before it prepares. */
     public <T> T use(Work<T, SQLException> work) throws SQLException {
         run.beginStatement();
         try {
@@ -166,7 +167,7 @@ public final class Branch {
         }
     }
 
-    /** Runs statements of the library. If one fails, the branch is in an unknown state, and the run cannot commit. */
+    /** Runs the library's own SQL. An error leaves the branch in an unknown state, so it fails the run. */
     public <T> T own(Work<T, SQLException> sql) {
         try {
             return sql.call();
@@ -175,7 +176,7 @@ public final class Branch {
         }
     }
 
-    /** Records the error of a statement of the library, unless the run has a failure that may have caused it. */
+    /** Records an error from the library's own SQL, unless an earlier failure of the run may have caused it. */
     ConcordatException failOwn(SQLException e) {
         run.checkTimeout();
         Failure earlier = run.failure();
@@ -193,7 +194,9 @@ public final class Branch {
         return run.fail(failure);
     }
 
-    /** A connection that breaks between calls takes their work with it. A retry can do that work again. */
+    /**
+     * Returns whether a held connection was lost, and with it the work of earlier calls. A retry can redo that work.
+     */
     private boolean hasLostHold(SQLException error) {
         try {
             return continued && (String.valueOf(error.getSQLState()).startsWith("08") || isLost(dialect.connection));
@@ -209,7 +212,7 @@ public final class Branch {
         });
     }
 
-    /** Runs a statement of the application, and notices a conflict however the application hides the error. */
+    /** Executes an application statement and records any conflict, in case the application swallows the exception. */
     public <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         setRunning(statement);
         try {
@@ -226,7 +229,7 @@ public final class Branch {
                 if (isRefusalOfRoutine) {
                     throw recorded;
                 }
-                throw e; // The session may just as well have ended during the statement.
+                throw e; // The session could equally have ended during the application's statement.
             }
 
             Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classify(e);
@@ -234,7 +237,7 @@ public final class Branch {
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
                 throw fail(failure);
             }
-            if (run.failure() != null) { // such as the timeout, which has cancelled the statement
+            if (run.failure() != null) { // For example, the run timed out and cancelled the statement.
                 throw run.failure().toException(run.id, e);
             }
             throw e;
@@ -243,7 +246,10 @@ public final class Branch {
         }
     }
 
-    /** Takes a connection from the pool, and waits for at most so many milliseconds. A held branch first takes a place. */
+    /**
+     * Acquires a connection, waiting up to {@code poolWait} milliseconds. A held branch first acquires a permit from
+     * {@code placesOfHolds}, which is null for other branches.
+     */
     public void connect(long poolWait, Semaphore placesOfHolds) throws SQLException {
         long wait = Math.min(poolWait, run.timeLeft() + 1);
         if (placesOfHolds != null) {
@@ -267,7 +273,7 @@ public final class Branch {
         }
     }
 
-    /** Uses a connection that the application had before the run. Only in test mode can it be in a transaction. */
+    /** Uses a connection that the application opened before the run. It may be in a transaction only in test mode. */
     public void borrow(Connection lent, boolean inTransaction) throws SQLException {
         attach(lent, inTransaction);
         dialect.borrowed = true;
@@ -306,7 +312,7 @@ public final class Branch {
         }
     }
 
-    /** Precedes each statement of the application, before its local transaction takes its turn. */
+    /** Records an application statement. Called before the statement's local transaction becomes current. */
     public void beforeStatement(SqlText text) {
         if (text.has(SqlText.Trait.WRITE)) {
             writeStatements.incrementAndGet();
@@ -314,11 +320,12 @@ public final class Branch {
         mayHaveQueried |= !text.onlyChangesRows();
     }
 
-    /** Begins the database transaction unless it has begun, and makes sure that it is at least this strict. */
+    /** Begins the database transaction if necessary, and verifies that its isolation level is strict enough. */
     public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
         if (!begun) {
-            // Later local transactions and calls that ask for no level expect that of the connection.
+            // Remember the connection's default level. Later local transactions and calls that specify no level expect
+            // that default, and this branch may be weaker.
             boolean mayBeWeaker = (options.isolation() == Isolation.DEFAULT || run.isHeldCall())
                     && wanted != Isolation.DEFAULT
                     && wanted != Isolation.SERIALIZABLE;
@@ -353,9 +360,10 @@ public final class Branch {
     }
 
     /**
-     * In InnoDB at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But a transaction that
-     * locks a row and then reads relies on a snapshot from after the lock. Nothing shows whether it does, so the
-     * application must declare a level.
+     * Fails the run if a local transaction would unknowingly reuse an earlier snapshot. In InnoDB at REPEATABLE READ,
+     * the first nonlocking read establishes the snapshot for the whole branch. A later local transaction that locks a
+     * row and then reads may rely on a snapshot taken after the lock. The library cannot detect that reliance, so the
+     * application must declare an isolation level.
      */
     public void checkSharedSnapshot() {
         boolean isDeclared = options.isolation() == Isolation.REPEATABLE_READ;
@@ -363,7 +371,8 @@ public final class Branch {
             return;
         }
 
-        // An application can have both roles, and the level of its routes does not apply to its own transactions.
+        // Tailor the advice to the role. An application can be both a service and a caller, and its routes' level does
+        // not apply to the transactions that it begins.
         boolean isService = run.role == RunState.Role.SERVICE;
         String owner = !isService ? "the outermost transaction" : continued ? "the whole service" : "the route";
         String inSpring = isService
@@ -374,13 +383,16 @@ public final class Branch {
                 + " REPEATABLE READ to share that snapshot (in Spring, " + inSpring + ")");
     }
 
-    /** Returns whether the isolation level of the branch promises that. */
+    /** Returns whether the branch's isolation level prevents lost updates. */
     public boolean preventsLostUpdates() {
         Isolation level = actualIsolation();
         return own(() -> dialect.preventsLostUpdates(level));
     }
 
-    /** Returns whether a rollback to a savepoint releases row locks, at a level that does not prevent a lost update anyway. */
+    /**
+     * Returns whether rolling back to a savepoint could allow a lost update, because it releases row locks and the
+     * isolation level offers no other protection.
+     */
     public boolean losesLocksAtRollback() {
         return dialect.rollsBackRowLocks() && !IsolationLevels.isStricter(actualIsolation(), Isolation.READ_COMMITTED);
     }
@@ -389,7 +401,7 @@ public final class Branch {
         return isolation != Isolation.DEFAULT ? isolation : own(this::connectionIsolation);
     }
 
-    /** Returns the level of a local transaction that asks for none. */
+    /** Returns the isolation level for local transactions that do not specify one. */
     public Isolation defaultIsolation() throws SQLException {
         return options.isolation() != Isolation.DEFAULT ? options.isolation() : connectionIsolation();
     }
@@ -415,7 +427,7 @@ public final class Branch {
         }
     }
 
-    /** Ends a call of a hold, and keeps the connection for the next. Returns false if there is nothing to keep open. */
+    /** Ends a call in a hold and keeps the connection for the next call. Returns false if the branch never began. */
     public boolean park() {
         return locked(() -> {
             run.throwFailure();
@@ -429,9 +441,12 @@ public final class Branch {
         });
     }
 
-    /** Moves the connection to the branch of the hold's next call. What the last handler has kept can no longer reach it. */
+    /**
+     * Transfers the connection to the hold's next call. JDBC objects that the previous handler retained can no longer
+     * reach the connection.
+     */
     public void handOver(Branch successor) {
-        // The successor's timeout may roll it back at any moment, and must find all of this state or none.
+        // Hold both locks. A timeout can roll back the successor at any moment, and must not see a partial transfer.
         lockedRun(() -> successor.lockedRun(() -> {
             successor.dialect = dialect;
             successor.places = places;
@@ -476,7 +491,7 @@ public final class Branch {
         lockedRun(this::disconnect);
     }
 
-    /** Closes the connection of a caller's branch, whose session is in an unknown state. This needs the lock. */
+    /** Closes the connection of a caller's branch when its session state is unknown. Requires the branch's lock. */
     void discard() {
         if (dialect != null) {
             Connection connection = dialect.connection;
@@ -486,7 +501,7 @@ public final class Branch {
         }
     }
 
-    /** Commits or rolls back a caller's prepared branch. Returns false if it is still the agent's to do. */
+    /** Commits or rolls back a caller's prepared branch. Returns false if the agent must settle it instead. */
     public boolean settle(boolean commit) {
         cancelStatement();
         return locked(() -> {
@@ -505,12 +520,12 @@ public final class Branch {
         });
     }
 
-    /** Returns the answer of the routine branch_outcome for a prepared branch, or "" if there is none. */
+    /** Queries the branch_outcome routine for this prepared branch. Returns "" if the query gets no answer. */
     public String outcome() {
         return runOnPool(outcomeQuery);
     }
 
-    /** Runs a statement of the library, unless it is null, on another connection. Returns its first cell or "". */
+    /** Runs library SQL on another pooled connection. Returns the first cell, or "" on error or if the SQL is null. */
     private String runOnPool(String sql) {
         if (sql == null) {
             return "";
@@ -569,7 +584,7 @@ public final class Branch {
         runOnPool(kill);
     }
 
-    /** Asks what only this connection can tell, before it returns to the pool. */
+    /** Looks up the protected reads and the participant name before the connection returns to the pool. */
     private void inspectEndedBranch() throws SQLException {
         if (mayHaveProtectedRead()) {
             run.receipts.addProtectedReads(dialect.protectedReads(isolation));
@@ -580,29 +595,33 @@ public final class Branch {
     }
 
     /**
-     * The caller may write in a later call because of what this one has read, even if that was a 404 after FOR UPDATE
-     * or CALL. It must learn that the isolation level no longer protects the read (L3).
+     * Returns whether the caller may need to be told that a protected read has ended (L3). The caller could base a
+     * write in a later call on what this call read, even if the result was a 404 after FOR UPDATE or CALL. Once this
+     * branch ends, its isolation level no longer prevents that lost update.
      */
     private boolean mayHaveProtectedRead() {
         if (run.terms.serializable()) {
-            return false; // It cannot commit after any read that has ended.
+            return false; // A serializable run cannot commit anyway once a branch that read has ended.
         }
 
         boolean leavesOnlyReads = begun && receipt == null && (finished || mayHaveQueried);
         boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
         boolean runGoesOn = run.role == RunState.Role.SERVICE && run.failure() == null;
 
-        // No call follows a hold's prepare.
+        // Once a hold is being prepared, no further call can act on its reads.
         boolean callerMayActOnIt = !run.isHeldCall() || parked;
         return leavesOnlyReads && levelMayProtect && runGoesOn && callerMayActOnIt && !independent;
     }
 
-    /** The pool has not seen the errors of the library's statements, which bypass it. */
+    /** Asks the driver directly, because the library's statements bypass the pool and the pool misses their errors. */
     private static boolean isLost(Connection connection) throws SQLException {
         return connection.unwrap(Connection.class).isClosed();
     }
 
-    /** JDBC cannot tell a pool to discard a connection. But every pool discards one that it has seen fail. */
+    /**
+     * Makes the pool discard a connection. JDBC offers no method for this, so abort the connection and then let the
+     * pool see a statement fail on it.
+     */
     private static void evict(Connection connection) {
         try {
             connection.abort(Runnable::run);

@@ -2,7 +2,7 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 
-/** What the application has declared for all branches of a request. It may declare more while it works. */
+/** The options that apply to all branches of a request. The application may add to them during the request. */
 public final class BranchOptions {
     private volatile Isolation isolation;
     private volatile boolean independent;
@@ -15,7 +15,7 @@ public final class BranchOptions {
         return isolation;
     }
 
-    /** A branch that has begun at a weaker level fails at its next statement. */
+    /** Raises the isolation level. A branch that already began at a weaker level fails at its next statement. */
     public synchronized void requireIsolation(Isolation level) {
         isolation = IsolationLevels.stricter(isolation, level);
     }

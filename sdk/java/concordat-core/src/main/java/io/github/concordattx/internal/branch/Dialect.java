@@ -17,12 +17,18 @@ import java.util.function.Consumer;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** The SQL of one branch, on one connection. Only the dialects know which database it is; others ask how it behaves. */
+/**
+ * Issues the database-specific SQL for one branch on one connection. Other classes never check which database is in
+ * use; they ask the dialect about specific behaviors instead.
+ */
 public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public static final String ADVICE_FOR_NOTIFY =
             "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
 
-    /** A broken connection, an idle timeout, a lack of resources, an intervention, a system or an internal error. */
+    /**
+     * SQLSTATE prefixes that can be reported after a successful commit: connection errors, idle timeouts, insufficient
+     * resources, operator intervention, system errors and internal errors.
+     */
     private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
 
     /** The version of the database's routines that this library needs. */
@@ -36,7 +42,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                     + " take part: connect with the database's own";
     private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
 
-    /** The test mode also works with other databases. */
+    /** The database product. {@code OTHER} is allowed only in test mode. */
     enum Product {
         POSTGRES,
         MYSQL,
@@ -45,19 +51,22 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     private final Product product;
 
-    /** The connection as its pool has handed it out. */
+    /** The connection as returned by the pool, including the pool's wrapper. */
     public final Connection connection;
 
     final Pool pool;
-    /** In a hold, this is the latest call. */
+    /** The state of the request that uses the branch. In a hold, it belongs to the latest call. */
     RunState state;
-    /** The number of open savepoints with which the calls of a hold have begun. */
+    /** The number of open savepoints that mark the start of a call in a hold. */
     int callDepth;
-    /** Set once the name is known, which may be before the prepare. */
+    /** Set as soon as the branch's name is known, which may be before the prepare. */
     Receipt receipt;
-    /** The application had the connection before the run, and may hold session locks around it. Those must stay. */
+    /** Whether the application opened the connection before the run. If so, its session locks must be preserved. */
     boolean borrowed;
-    /** The session's read-only default may have changed. It applies when a transaction begins, and so not to a savepoint. */
+    /**
+     * Whether the session's read-only default may have changed. The database applies that default to new transactions,
+     * but not to the savepoints that stand in for them.
+     */
     private boolean readOnlyMayDiffer;
 
     Dialect(Product product, Connection connection, Pool pool, RunState state) {
@@ -67,7 +76,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         this.state = state;
     }
 
-    /** Only in test mode can the connection be in a transaction already. */
+    /** Returns the dialect for a connection. {@code inTransaction} can be true only in test mode. */
     static Dialect of(Connection connection, Pool pool, RunState state, boolean inTransaction) throws SQLException {
         String name = connection.getMetaData().getDatabaseProductName();
         Product product = switch (name) {
@@ -90,7 +99,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         };
     }
 
-    // How the database behaves
+    // Database behavior
 
     public final Syntax syntax() {
         return product == Product.MYSQL ? Syntax.MYSQL : Syntax.POSTGRES;
@@ -126,7 +135,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return product == Product.MYSQL ? SqlText.CATALOG : "search_path";
     }
 
-    /** Returns whether the snapshot at REPEATABLE READ begins with the first plain read, and so may follow a lock. */
+    /** Returns whether REPEATABLE READ takes its snapshot at the first nonlocking read, possibly after taking locks. */
     boolean takesSnapshotLate() {
         return false;
     }
@@ -138,53 +147,60 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return IsolationLevels.isStricter(level, Isolation.READ_COMMITTED);
     }
 
-    // The life of the branch
+    // Branch lifecycle
 
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
-    /** Somebody will ask for the branch's outcome, or its reads must stay protected until the decision (L17). */
+    /**
+     * Returns whether even a read-only branch must be prepared: either its outcome will be polled for callbacks, or the
+     * run is serializable and its reads must stay protected until the decision (L17).
+     */
     final boolean isPreparedEvenIfOnlyRead(boolean watched) {
         return watched || state.terms.serializable();
     }
 
     /**
-     * Returns whether the branch has written, or is prepared even if it only read. It then has a receipt. One of the next
-     * three follows.
+     * Returns whether the branch must be prepared, in which case its receipt is set. Follow this call with
+     * {@link #prepare}, {@link #commitOnePhase} or {@link #endRead}.
      */
     abstract boolean needsPrepare(boolean watched) throws SQLException;
 
-    /** The argument is the end of the watch in milliseconds since 1970, or 0 if nobody will ask for the outcome. */
+    /**
+     * Prepares the branch.
+     *
+     * @param watchedUntil when polling for the outcome will stop, in epoch milliseconds, or 0 if there is no polling
+     */
     abstract void prepare(long watchedUntil) throws SQLException;
 
-    /** Commits a branch that needs a prepare, without one. It sends nothing after the commit. */
+    /** Commits the branch directly instead of preparing it. The commit must be the last statement sent. */
     abstract void commitOnePhase() throws SQLException;
 
     /** Ends a branch that needs no prepare. */
     abstract void endRead() throws SQLException;
 
     /**
-     * Undoes what the begin has done to the session, after {@link #commitOnePhase} or {@link #rollback}. It frees any
-     * session lock that the application has left, and reports that as an error.
+     * Reverts the session changes made by the begin, after {@link #commitOnePhase} or {@link #rollback}. If the
+     * application left a session lock behind, this releases the lock and throws.
      */
     void restoreSession() throws SQLException {}
 
-    /** Ends a running branch. That always takes a round trip, as {@link OnePhase} requires. */
+    /** Rolls back an unprepared branch. This always contacts the server, which {@link OnePhase} relies on. */
     abstract void rollback() throws SQLException;
 
     /** Commits or rolls back the prepared branch. */
     abstract void settle(boolean commit) throws SQLException;
 
-    /** Returns the query for the outcome of the prepared branch, or null. The argument is that of {@link #prepare}. */
+    /** Returns the query for the prepared branch's outcome, or null. Pass the same argument as to {@link #prepare}. */
     String outcomeQuery(long watchedUntil) {
         return null;
     }
 
-    /** Returns the statement that ends the branch's session after the driver has closed it, or null. */
+    /** Returns the SQL that kills the branch's server session after the driver has disconnected, or null. */
     String killStatement() {
         return null;
     }
 
-    /** After the branch has ended, returns the database's participants if this level has protected its reads. */
+    /** Returns the database's participants if this level protected the branch's reads. Call after the branch ends. */
     List<String> protectedReads(Isolation level) throws SQLException {
         return List.of();
     }
@@ -194,7 +210,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return receipt != null ? receipt.participant() : Objects.requireNonNullElse(pool.participant, "");
     }
 
-    // The calls of a hold
+    // Holds
 
     public void setCallDepth(int savepoints) {
         callDepth = savepoints;
@@ -206,27 +222,36 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                 && !text.localSettings().contains(SqlText.UNKNOWN);
     }
 
-    /** Gives the session the settings with which the branch began. The next call may be for another tenant. */
+    /** Restores the settings that the session had when the branch began. The next call may be for another tenant. */
     public void endCall() throws SQLException {}
 
-    // Statements of the application
+    // Application statements
 
-    /** Before a {@link BeginCarrier}, this may leave the begin to {@link #execute}. */
+    /**
+     * Sends any SQL that must precede a statement. For a {@link BeginCarrier}, it may leave the begin to
+     * {@link #execute}.
+     */
     public abstract void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException;
 
-    /** Runs the statement, with the begin if that is due. The consumer then learns which JDBC statement to cancel. */
+    /**
+     * Executes the statement, together with the begin if that is still pending. In that case, {@code running} receives
+     * the combined JDBC statement so that it can be cancelled.
+     */
     <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
         return carrier.call();
     }
 
-    /** Returns whether the error of a statement counts as that of the begin which it has carried. */
+    /** Returns whether an error from a combined statement should be attributed to the begin. */
     boolean isErrorOfBegin(SQLException error) {
         return false;
     }
 
     void afterSuccess(SqlText text) {}
 
-    /** Follows a successful statement, so that its change of the session is not taken for that of a function. */
+    /**
+     * Records the session settings that a successful statement changed, so that they are not mistaken for hidden
+     * changes made by a function.
+     */
     public void keepSettings(SqlText text) {}
 
     /** Returns whether the branch may have written. */
@@ -243,32 +268,35 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         readOnlyMayDiffer = true;
     }
 
-    /** Sets a savepoint, at the latest before the application's next statement. */
+    /** Sets a savepoint. Sending it may be deferred until the application's next statement. */
     public abstract void setSavepoint(String name) throws SQLException;
 
     public abstract void releaseSavepoint(String name) throws SQLException;
 
     public abstract void rollbackTo(String name) throws SQLException;
 
-    /** Returns whether the release of a savepoint is the only thing that the library has not sent yet. */
+    /** Returns whether the release of this savepoint is the only deferred SQL, and can therefore be cancelled. */
     public boolean canCancelRelease(String name) {
         return false;
     }
 
-    /** Keeps the savepoint of {@link #canCancelRelease} open, and its settings too. */
+    /** Cancels the deferred release, keeping the savepoint and its settings. See {@link #canCancelRelease}. */
     public void cancelRelease() {}
 
-    /** Asks whether the branch has written, even if that was rolled back. It sends nothing but the question. */
+    /** Asks whether the branch has ever written, including rolled-back writes. Deferred SQL is not flushed. */
     public boolean hasEverWritten() throws SQLException {
         return hasWritten();
     }
 
-    /** Returns whether a savepoint that writes costs the server a subtransaction, of which it caches only a few. */
+    /** Returns whether each savepoint that writes uses an entry in the server's small subtransaction cache. */
     public boolean hasSubtransactions() {
         return false;
     }
 
-    /** Returns the question whether anything has written since now. Ask it while the next savepoint is the outermost. */
+    /**
+     * Returns a check for writes made from now on. The check is valid only while the next savepoint to be set is the
+     * outermost one.
+     */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
     /** Makes writes fail until the innermost savepoint ends. Returns false if the database cannot do that. */
@@ -276,21 +304,21 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
-    /** If the database can forbid writes, does so in case the session's default is read-only. */
+    /** Forbids writes if the session defaults to read-only, on databases that support {@link #forbidWrites}. */
     public void applyReadOnlyDefault() {}
 
-    /** If it cannot, returns whether the library must check that. */
+    /** Returns whether the session defaults to read-only, on databases where the library must enforce that itself. */
     public boolean isReadOnlyByDefault() throws SQLException {
         return false;
     }
 
-    /** Lets the SET LOCAL of the current local transaction end with its commit. */
+    /** Reverts the current local transaction's SET LOCAL values, as a real commit would. */
     public void endLocalSettings() {}
 
-    /** Takes the place of {@link #endLocalSettings} after reads that have shared a savepoint. No setting may have changed. */
+    /** Replaces {@link #endLocalSettings} after reads that shared a savepoint. They must not have changed a setting. */
     public void endSharedReads() {}
 
-    /** Sets aside the SET LOCAL of the current local transaction, and returns the action that applies them again. */
+    /** Suspends the current local transaction's SET LOCAL values, and returns an action that reapplies them. */
     public Runnable suspendLocalSettings() throws SQLException {
         return () -> {};
     }
@@ -305,7 +333,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     // Errors
 
-    /** Returns the failure of the run that an error means, or null for an ordinary error. */
+    /** Maps a database error to a failure of the run, or to null if the application may handle it and continue. */
     final Failure classify(SQLException error) {
         for (Throwable t : error) {
             if (t instanceof SQLException e) {
@@ -337,7 +365,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
-    /** Returns the failure that an error of the library's own statement means. */
+    /** Maps an error from the library's own SQL to a failure of the run. */
     final Failure classifyOwn(SQLException e) {
         String sqlState = String.valueOf(e.getSQLState());
         String message = String.valueOf(e.getMessage());
@@ -351,16 +379,16 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             state.markUnavailable();
         }
 
-        if (sqlState.equals("53200")) { // All of max_prepared_transactions are in use.
+        if (sqlState.equals("53200")) { // The server has reached max_prepared_transactions.
             return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
         } else if (sqlState.equals("YC001") && secondCall.find()) {
-            // No hold can join the caller's branch with that of a service.
+            // A hold cannot merge the caller's branch with a service's branch, so a caller needs different advice.
             String advice = state.role == RunState.Role.SERVICE
                     ? state.holding.adviceForSecondCall()
                     : Holding.adviceForSameDatabase();
             return Failure.secondCall(secondCall.group(1), "it could not see the work of the first. " + advice);
         } else if (state.terms.serializable() && (sqlState.equals("25006") || isRefusalOfStandby(e))) {
-            // PostgreSQL's own hint would name a weaker level.
+            // Replace the message, because PostgreSQL's hint recommends a weaker isolation level.
             message = "a serializable transaction prepares every branch, even one that only reads, which a read replica"
                     + " or a read-only session cannot do; use a pool of the primary that may write";
         } else if (routineIsMissing) {
@@ -375,8 +403,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns whether the database may have committed before this error. A driver's own error says nothing. And PostgreSQL
-     * answers a cancellation that arrives during the commit with an error, if it then logs the statement's duration.
+     * Returns whether the database may have committed despite this error. An error raised by the driver proves nothing.
+     * Neither does a cancellation: if one arrives during the commit, PostgreSQL can report it afterwards, while logging
+     * the statement's duration.
      */
     final boolean canFollowCommit(SQLException error) {
         String sqlState = Objects.requireNonNullElse(error.getSQLState(), "");
@@ -390,7 +419,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                 || Mysql.ENDS_SESSION.contains(error.getErrorCode());
     }
 
-    /** Returns whether the connection still has the session in which the branch began, if its driver could replace it. */
+    /** Returns false if the driver may have reconnected, replacing the session in which the branch began. */
     boolean hasFirstSession() {
         return true;
     }
@@ -414,8 +443,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Runs statements of the library in one round trip, and returns the cells of their result sets. They bypass the
-     * pool, whose filters are meant for the application's SQL: Druid's firewall takes them for an injection.
+     * Executes library SQL in one round trip, and returns the cells of all result sets. It bypasses the pool's filters,
+     * which are meant for application SQL. Druid's firewall, for example, would flag it as SQL injection.
      */
     public static List<String> run(Connection pooled, String... statements) throws SQLException {
         try (Statement statement = pooled.unwrap(Connection.class).createStatement()) {
@@ -424,7 +453,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         }
     }
 
-    /** Returns the cells of all results of a text that has so many statements. */
+    /** Returns the cells of all result sets, given the number of SQL statements that were executed together. */
     static List<String> cells(Statement executed, boolean firstHasRows, int statements) throws SQLException {
         List<String> cells = new ArrayList<>();
         boolean rows = firstHasRows;

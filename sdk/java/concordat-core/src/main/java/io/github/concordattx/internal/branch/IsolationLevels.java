@@ -9,7 +9,7 @@ import java.util.Locale;
 public final class IsolationLevels {
     private IsolationLevels() {}
 
-    /** Returns JDBC's constant, which grows with the strictness. */
+    /** Returns the JDBC constant for a level. Stricter levels have larger constants. */
     public static int toJdbc(Isolation level) {
         return switch (level) {
             case DEFAULT -> Connection.TRANSACTION_NONE;
@@ -20,7 +20,7 @@ public final class IsolationLevels {
         };
     }
 
-    /** Returns DEFAULT for a vendor's own level, which none of the databases that take part has. */
+    /** Converts a JDBC constant. Vendor-specific levels, which no supported database uses, map to DEFAULT. */
     public static Isolation fromJdbc(int constant) {
         return Arrays.stream(Isolation.values())
                 .filter(level -> toJdbc(level) == constant)
@@ -36,7 +36,7 @@ public final class IsolationLevels {
         return isStricter(second, first) ? second : first;
     }
 
-    /** Returns the argument for the agent's routines, where NULL stands for the level of the session. */
+    /** Returns the SQL literal to pass to Concordat's stored routines, where NULL means the session's level. */
     static String literal(Isolation level) {
         return level == Isolation.DEFAULT ? "NULL" : "'" + sql(level).toLowerCase(Locale.ROOT) + "'";
     }

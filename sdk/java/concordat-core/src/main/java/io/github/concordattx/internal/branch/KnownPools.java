@@ -12,11 +12,15 @@ import java.util.stream.Collectors;
 import javax.sql.DataSource;
 
 /**
- * Recognizes the data sources whose connections are all alike. A request uses only one connection of each, so a router
- * or a data source that sets a tenant would silently send later statements to the wrong place.
+ * Recognizes data sources whose connections are interchangeable. A request uses only one connection per data source. If
+ * a data source routed connections or selected a tenant on checkout, later statements would silently go to the wrong
+ * database or tenant.
  */
 public final class KnownPools {
-    /** Prefixes of the classes that implement getConnection. An application's subclass may override it. */
+    /**
+     * Name prefixes of known pools. They are matched against the class that declares getConnection, because an
+     * application's subclass may override that method.
+     */
     private static final List<String> IMPLEMENTATIONS = List.of(
             "com.zaxxer.hikari.",
             "org.apache.tomcat.jdbc.pool.",
@@ -36,7 +40,7 @@ public final class KnownPools {
             "org.springframework.jdbc.datasource.AbstractDriverBasedDataSource",
             "org.springframework.jdbc.datasource.embedded.");
 
-    /** JDBC has no method for the size of a pool. These are the public getters of the pools above. */
+    /** The getters through which the known pools expose their maximum size. JDBC defines no such method. */
     private static final List<String> SIZE_GETTERS = List.of(
             "getMaximumPoolSize",
             "getMaxActive",
@@ -45,7 +49,7 @@ public final class KnownPools {
             "getPoolMaxSize",
             "getConfiguration.connectionPoolConfiguration.maxSize");
 
-    /** The same for code that a pool runs whenever it hands out a connection. HikariCP and DBCP run none. */
+    /** The getters for hooks that a pool runs on every checkout. HikariCP and DBCP have no such hooks. */
     private static final List<String> HOOK_GETTERS = List.of(
             "getJdbcInterceptors",
             "getProxyFilters",
@@ -54,10 +58,13 @@ public final class KnownPools {
             "getConnectionInitializationCallback",
             "getConnHooks");
 
-    /** The same for the JDBC URL, also of the drivers' own data sources. */
+    /** The getters for the JDBC URL, in pools and in the drivers' own data sources. */
     private static final List<String> URL_GETTERS = List.of("getJdbcUrl", "getUrl", "getURL");
 
-    /** Any other driver may be a wrapper around one that is supported, so only its connection can tell. */
+    /**
+     * URL prefixes of unsupported databases. An unlisted driver may wrap a supported one, so it can be checked only
+     * after connecting.
+     */
     private static final List<String> UNSUPPORTED_DRIVERS = List.of(
             "jdbc:h2:", "jdbc:hsqldb:", "jdbc:derby:", "jdbc:sqlite:", "jdbc:oracle:", "jdbc:sqlserver:", "jdbc:db2:");
 
@@ -72,14 +79,14 @@ public final class KnownPools {
 
     private KnownPools() {}
 
-    /** Returns the most connections that a pool opens, or 0 if that is unlimited or unknown. */
+    /** Returns the pool's maximum size, or 0 if it is unlimited or unknown. */
     public static int size(DataSource pool) {
         return SIZE_GETTERS.stream()
                 .mapToInt(getters -> get(pool, getters) instanceof Integer size ? size : 0)
                 .reduce(0, Math::max);
     }
 
-    /** Returns the start of the pool's URL if that names a database which cannot take part. It does not connect. */
+    /** Returns the prefix of the pool's URL if it names an unsupported database. This does not open a connection. */
     public static Optional<String> unsupportedDriver(DataSource pool) {
         return URL_GETTERS.stream()
                 .map(getter -> String.valueOf(get(pool, getter)))
@@ -102,9 +109,15 @@ public final class KnownPools {
     }
 
     /**
-     * Returns whether statements that share a text behave as they do alone. HikariCP has no filters that would see the text,
-     * and pgjdbc splits it again. But autosave would undo all statements if one fails, the simple protocol goes on after an
-     * error, and a negative threshold has the server parse all of them before the first runs.
+     * Returns whether statements joined into one SQL string behave as they would separately. This is true of HikariCP,
+     * which has no filters that inspect SQL, with pgjdbc, which splits the string again. Three driver settings break
+     * it:
+     *
+     * <ul>
+     *   <li>With autosave, one failure rolls back all the statements.
+     *   <li>With the simple query protocol, execution continues after an error.
+     *   <li>With a negative prepare threshold, the server parses all the statements before executing the first.
+     * </ul>
      */
     public static boolean pipelinesStatements(Connection pooled) throws SQLException {
         Connection driver = pooled.unwrap(Connection.class);

@@ -12,35 +12,41 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
 
-/** A branch in MariaDB or MySQL, which is an XA transaction. Its queries override the session's sql_select_limit. */
+/**
+ * Implements a branch as an XA transaction in MariaDB or MySQL. The library's queries specify their own limit, so that
+ * the session's sql_select_limit cannot hide their results.
+ */
 final class Mysql extends Dialect {
-    /** Returns the sum of the session's write counters, or no row if one is missing. */
+    /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
     private static final String WRITE_COUNTERS =
             "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
                     + " /*!80000 performance_schema.session_status */"
                     + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
-    /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
+    /**
+     * Reads innodb_snapshot_isolation, which exists only in MariaDB. MySQL gets a constant instead, because its SHOW
+     * VARIABLES would change the write counters.
+     */
     static final String SNAPSHOT_ISOLATION =
             "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
                     + " /*!80000 SELECT 'OFF' LIMIT 1 */";
 
-    /** The numbers of the errors for a killed connection, and for one that was idle for too long. */
+    /** Error codes that end the session: the connection was killed, or was idle for too long. */
     static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
 
-    /** Those for a deadlock, a read-only server, XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
+    /** Error codes that confirm a rollback: deadlock, read-only server, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK. */
     static final Set<Integer> REPORTS_ROLLBACK = Set.of(1213, 1290, 1402, 1613, 1614);
 
-    /** What qualifies the name of a routine. */
+    /** The prefix that qualifies routine names with their database, such as {@code `concordat_bank`.}. */
     private String routines = "";
 
-    /** The session's default database before a call of a hold has switched it, or null. */
+    /** The default database to restore when a held call ends, or null if the call has not switched databases. */
     private String catalogToRestore;
 
     private boolean lookedLikeWrite;
-    /** Null until the first statement that looks like a read. */
+    /** The write counters before the branch's first apparent read, or null if there has been none. */
     private List<String> initialCounters;
-    /** Null if a statement has run since they were read. */
+    /** The cached write counters, or null if a statement may have changed them. */
     private List<String> counters;
 
     Mysql(Connection connection, Pool pool, RunState state) {
@@ -58,7 +64,8 @@ final class Mysql extends Dialect {
 
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
-        // The routines of the database bank are in concordat_bank. The application may later switch to a tenant's.
+        // The routines for a database named bank live in concordat_bank. Resolve the name now, because the application
+        // may switch to a tenant's database later.
         String catalog = connection.getCatalog();
         routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
 
@@ -66,8 +73,8 @@ final class Mysql extends Dialect {
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
-            // Connector/J 3.4 also replays the last statement before the transaction. If that were begin_branch, the
-            // new session would pass for the branch's own, and could commit the work a second time.
+            // Connector/J 3.4 also replays the last statement before the transaction, so make that a no-op. Replaying
+            // begin_branch would make a new session look like the original, and it could commit the work twice.
             run("DO 0");
         }
         if (isolation != Isolation.DEFAULT) {
@@ -75,12 +82,14 @@ final class Mysql extends Dialect {
         }
         run("XA START " + xid());
         if (state.isHeldCall() || state.terms.serializable()) {
-            // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+            // Without this call, rolling back the first local transaction would release its read locks and snapshot.
             run(call("hold_branch", ""));
         }
     }
 
-    /** Returns whether MariaDB's driver has that option. Its URL also shows those that were given as properties. */
+    /**
+     * Returns whether MariaDB's transactionReplay option is on. The driver's URL includes options set as properties.
+     */
     private boolean replaysTransactions() throws SQLException {
         if (pool.knownWithoutReplay) {
             return false;
@@ -88,7 +97,8 @@ final class Mysql extends Dialect {
 
         String url = connection.getMetaData().getURL();
         boolean replays = url != null && url.contains("transactionReplay=true");
-        pool.knownWithoutReplay = !replays && pool.isPlain(); // The driver may build the URL for each call.
+        // Cache the result, because the driver may rebuild the URL on every call.
+        pool.knownWithoutReplay = !replays && pool.isPlain();
         return replays;
     }
 
@@ -119,7 +129,10 @@ final class Mysql extends Dialect {
         run("XA COMMIT " + xid() + " ONE PHASE");
     }
 
-    /** With transactionReplay, MariaDB's driver repeats a transaction in a new session, but not what preceded it. */
+    /**
+     * Checks a variable that was set before XA START. With transactionReplay, the MariaDB driver replays the
+     * transaction in a new session, where that variable is unset.
+     */
     @Override
     boolean hasFirstSession() {
         try {
@@ -142,7 +155,10 @@ final class Mysql extends Dialect {
         end();
     }
 
-    /** Runs the statements and then restores the session, stopping at the first error. MariaDB needs one round trip. */
+    /**
+     * Executes the statements and restores the session, stopping at the first error. On MariaDB, this takes a single
+     * round trip.
+     */
     private void end(String... first) throws SQLException {
         List<String> statements = new ArrayList<>(List.of(first));
         statements.add(call("end_branch", borrowed));
@@ -174,7 +190,7 @@ final class Mysql extends Dialect {
         run((commit ? "XA COMMIT " : "XA ROLLBACK ") + xid());
     }
 
-    /** A begin that is refused, as during a drain, returns no name. */
+    /** Falls back to the pool's last known name, because a refused begin (during a drain, say) returns no name. */
     @Override
     String participant() {
         String known = super.participant();
@@ -190,10 +206,11 @@ final class Mysql extends Dialect {
     @Override
     public void endCall() throws SQLException {
         run(call("end_call", ""));
-        counters = null; // A rollback may have changed them.
+        counters = null; // A rollback may have changed the counters.
 
         if (catalogToRestore != null) {
-            // A driver skips setCatalog if it has missed the application's USE, and must still learn of this one.
+            // Do both. A driver that did not notice the application's USE treats setCatalog as a no-op, while USE alone
+            // could leave the driver's cached name out of date.
             run("USE `" + catalogToRestore.replace("`", "``") + "`");
             connection.setCatalog(catalogToRestore);
             catalogToRestore = null;
@@ -205,7 +222,9 @@ final class Mysql extends Dialect {
         return call("branch_outcome", "'" + receipt.branch() + "', " + watchedUntil);
     }
 
-    /** The server would go on with a statement, and keep its locks, after a socket timeout of the driver. */
+    /**
+     * After a socket timeout in the driver, the server keeps executing the statement and holding locks until killed.
+     */
     @Override
     String killStatement() {
         return receipt == null ? null : "KILL IS_USED_LOCK('" + receipt.qualifier() + "')";
@@ -243,7 +262,7 @@ final class Mysql extends Dialect {
                 .contains("1");
     }
 
-    /** A counter that cannot be read counts as a write. */
+    /** Compares the write counters, and assumes a write if they cannot be read. */
     private boolean hasWrittenSince(List<String> before) throws SQLException {
         return before.isEmpty() || !counters().equals(before);
     }
@@ -262,7 +281,7 @@ final class Mysql extends Dialect {
 
     @Override
     public void releaseSavepoint(String name) {
-        // A savepoint costs less than the round trip that would release it, and a new one replaces its namesake.
+        // Leaving the savepoint is cheaper than a round trip to release it, and reusing its name replaces it.
     }
 
     @Override

@@ -6,30 +6,34 @@ import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 
 /**
- * Commits the only branch of a run in place of its {@link Prepare}. No marker tells afterwards what has happened, so this
- * judges the database's answer, as the table "One-phase commit" of docs/design/libraries/branch.md says.
+ * Commits a run's only branch directly, instead of going through {@link Prepare}. A one-phase commit writes no marker,
+ * so its outcome must be inferred from the database's response. See "One-phase commit" in
+ * docs/design/libraries/branch.md for the rules.
  */
 public final class OnePhase {
     private static final System.Logger WARNINGS = System.getLogger("io.github.concordattx.Transaction");
 
     /**
-     * What has become of a one-phase commit.
+     * The outcome of a one-phase commit.
      *
-     * @param unknown why the database has told neither a commit nor a rollback, or null
+     * @param unknown the error that left the outcome unknown, or null if the outcome is certain
      */
     public record Outcome(boolean committed, Exception unknown) {
-        /** The branch only read, or it has rolled back and the run has a failure. */
+        /** Nothing was committed: either the branch was read-only, or it rolled back and the run has failed. */
         public static final Outcome NO_COMMIT = new Outcome(false, null);
     }
 
     private OnePhase() {}
 
-    /** Ends a branch that has begun, and returns its connection. The outcome overrules a failure of the run. */
+    /**
+     * Ends a branch that has begun, and releases its connection. The returned outcome takes precedence over any failure
+     * that the run records during the commit.
+     */
     public static Outcome commit(Branch branch) {
         return branch.locked(() -> {
             try {
                 if (branch.isUsable() && !branch.own(() -> endIfOnlyRead(branch))) {
-                    branch.run.throwFailure(); // The timeout may have passed during that question.
+                    branch.run.throwFailure(); // The run may have timed out while checking for writes.
                     return commitWriter(branch);
                 }
             } catch (ConcordatException recorded) {
@@ -42,7 +46,8 @@ public final class OnePhase {
 
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
-        branch.triedToPrepare = true; // After a failure, the Release tells that this database may refuse branches (F3).
+        // Makes a failed run send a Release, which alerts the cluster that this database may be refusing branches (F3).
+        branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;
         }
@@ -57,12 +62,12 @@ public final class OnePhase {
         try {
             dialect.commitOnePhase();
         } catch (SQLException e) {
-            // The error of a repetition in another session says nothing about the first commit.
+            // If the driver replayed the transaction in a new session, the error says nothing about the first commit.
             boolean isAboutThisCommit = dialect.hasFirstSession();
             branch.failOwn(e);
             branch.rollback();
 
-            // An error alone proves no rollback: a server that is crashing can send any.
+            // An error alone does not prove a rollback, because a crashing server can send any SQLSTATE.
             boolean confirmed = (branch.rolledBack && !dialect.canFollowCommit(e)) || dialect.reportsRollback(e);
             return isAboutThisCommit && confirmed ? Outcome.NO_COMMIT : new Outcome(false, e);
         } catch (RuntimeException ofDriver) {
@@ -75,7 +80,7 @@ public final class OnePhase {
         return new Outcome(true, null);
     }
 
-    /** Nothing fails a run that has committed. */
+    /** Releases the connection after a commit. Errors are only logged, because the run has already committed. */
     private static void cleanUp(Branch branch) {
         try {
             branch.dialect().restoreSession();

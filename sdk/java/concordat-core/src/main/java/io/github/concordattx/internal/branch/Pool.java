@@ -12,7 +12,7 @@ import java.util.WeakHashMap;
 import java.util.concurrent.ConcurrentHashMap;
 import javax.sql.DataSource;
 
-/** A pool that the application has wrapped, and what its branches have learnt about it. */
+/** A connection pool wrapped by the application, with cached facts about its driver and database. */
 public final class Pool {
     /** Marks the connections that a wrapped data source hands out. */
     public interface Wrapped extends Connection {}
@@ -21,22 +21,28 @@ public final class Pool {
     final String participant;
     private final boolean declaredPlain;
     private final boolean known;
-    /** The mode in which the pool hands out connections. */
+    /** The auto-commit mode of connections fresh from the pool. */
     private volatile boolean autoCommit = true;
     /**
-     * The last receipt that PostgreSQL has returned on each of the driver's connections. The library can derive further
-     * ones from it. A restart or failover makes a receipt outdated, but also ends its connection.
+     * The latest receipt that PostgreSQL returned on each physical connection. Deriving the next receipt from it saves
+     * a round trip. A restart or failover invalidates the receipt, but also closes its connection.
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
-    /** The levels at which a begin has succeeded in PostgreSQL. A standby, for one, refuses only SERIALIZABLE. */
+    /**
+     * The isolation levels at which a PostgreSQL branch has begun successfully. Levels are tracked separately because a
+     * standby, for example, rejects only SERIALIZABLE.
+     */
     final Set<Isolation> provenLevels = ConcurrentHashMap.newKeySet();
-    /** False until a branch has asked the driver. */
+    /** Whether the database is PostgreSQL. It is false until the first branch has connected. */
     volatile boolean knownAsPostgres;
-    /** A branch has found that the driver replays no transactions on this pool's connections. */
+    /** Whether the driver is known not to replay transactions on this pool's connections. */
     volatile boolean knownWithoutReplay;
-    /** The routine begin_branch has said that the table concordat.setting has a row. This is never reset. */
+    /** Whether begin_branch has reported that the concordat.setting table lists settings to track. Never reset. */
     volatile boolean listsSettings;
-    /** The name for reports, or null: what PostgreSQL has answered after a failure, or that of the last receipt. */
+    /**
+     * The participant name to use in reports, or null. It is queried after a failure in PostgreSQL, and taken from the
+     * latest receipt in MariaDB and MySQL.
+     */
     volatile String onlyParticipant;
 
     public Pool(DataSource dataSource, String participant, boolean declaredPlain) {
@@ -54,7 +60,7 @@ public final class Pool {
         return new Pool(dataSource, participant, declared);
     }
 
-    /** Returns whether all its connections are alike. */
+    /** Returns whether the pool's connections are interchangeable: same database, user and settings. */
     public boolean isPlain() {
         return declaredPlain || known;
     }
@@ -67,7 +73,10 @@ public final class Pool {
         return autoCommit;
     }
 
-    /** Another wrapper of the same pool may have taken the branch's connection, and only that one knows the mode. */
+    /**
+     * Copies the auto-commit mode from the wrapper that acquired the branch's connection. If a pool is wrapped twice,
+     * this wrapper may never have seen one of its connections.
+     */
     public void inheritAutoCommit(Pool other) {
         autoCommit = other.autoCommit;
     }
@@ -88,7 +97,10 @@ public final class Pool {
         return !declaredPlain && KnownPools.hasCheckoutHooks(dataSource);
     }
 
-    /** An unknown data source, or an application's hook, may expect a connection to return on the thread that took it. */
+    /**
+     * Returns whether a connection must be returned on the thread that acquired it. An unknown data source or an
+     * application's pool hook may rely on that.
+     */
     public boolean mayDependOnThread() {
         return !known || KnownPools.hasCheckoutHooks(dataSource);
     }

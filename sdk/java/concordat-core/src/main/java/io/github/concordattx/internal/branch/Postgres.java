@@ -23,17 +23,23 @@ import java.util.Set;
 import java.util.function.Consumer;
 import java.util.stream.Collectors;
 
-/** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
+/**
+ * Implements a branch in PostgreSQL. To save round trips, the library's own statements are queued in {@code pending},
+ * and sent as one batch when a result is needed or the application executes a statement.
+ */
 final class Postgres extends Dialect {
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
-    /** The SQLSTATE with which begin_branch asks for remember_settings. */
+    /** The SQLSTATE that begin_branch raises when remember_settings must be called first. */
     private static final String LISTS_SETTINGS = "YC006";
 
     private static final String NO_SUCH_SAVEPOINT = "3B001";
-    /** The refusals of begin_branch, and the loss of the session, which ends the branch whichever statement it hits. */
+    /**
+     * SQLSTATE prefixes attributed to the begin: refusals by begin_branch, and loss of the session, which ends the
+     * branch no matter which statement was running.
+     */
     private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
 
     private static final int BEGIN_PARAMETERS = 6;
@@ -47,33 +53,34 @@ final class Postgres extends Dialect {
 
     private final List<String> pending = new ArrayList<>();
 
-    /** The begin that waits for the first round trip, or null. */
+    /** The begin to send with the first round trip, or null once it has been sent. */
     private Begin dueBegin;
-    /** The begin is known to have succeeded. */
+    /** Whether the begin is known to have succeeded. */
     private boolean begun;
-    /** The error of a statement that has carried the begin, while it is unknown which of the two has failed; or else null. */
+    /** The error from a combined begin and first statement, kept until we know which part failed. Otherwise null. */
     private SQLException carrierError;
 
-    /** The branch may be prepared, and its validation has not succeeded. */
+    /** Whether a serializable branch may have been prepared without passing validation. */
     private boolean awaitsValidation;
 
     private boolean changedRows;
     /**
-     * The database lists settings to compare, or a statement has named one to restore. Any other branch calls no routine
-     * for settings but keep_settings.
+     * Whether settings must be saved and restored around local transactions. This is true if the database lists
+     * settings to compare, or once a statement changes a setting that must be restored. Until then, keep_settings is
+     * the only settings routine that the branch calls.
      */
     private boolean tracksSettings;
-    /** The statement that ends the settings of a local transaction that has committed, or null if none is due. */
+    /** The queued SQL that reverts a committed local transaction's settings, or null. */
     private String dueRestore;
-    /** The text of a statement could take an advisory lock. Otherwise the routines do not look for one. */
+    /** Whether any statement could have taken an advisory lock. If not, the routines skip the search for locks. */
     private boolean mayLock;
-    /** The text of a statement has taken or released a session lock. */
+    /** Whether any statement's SQL took or released a session lock. */
     private boolean usedSessionLocks;
     /** The last result of the routine keep_locks. */
     private String keptLocks = "";
-    /** A statement may have taken or released a session lock since then. */
+    /** Whether a statement may have taken or released a session lock since the last call to keep_locks. */
     private boolean locksChanged;
-    /** The locks that a borrowed connection had before the branch, or null until they are known. */
+    /** The locks that a borrowed connection held before the branch began, or null until they are queried. */
     private String exemptLocks;
 
     Postgres(Connection connection, Pool pool, RunState state) {
@@ -89,7 +96,7 @@ final class Postgres extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
-        restoreIfDue(); // The branch must be prepared with the role of the connection.
+        restoreIfDue(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
         Connection physical = connection.unwrap(Connection.class);
         Receipt last = pool.lastReceipts.get(physical);
@@ -128,7 +135,7 @@ final class Postgres extends Dialect {
         end("CALL concordat.allow_one_phase_commit()", "COMMIT");
     }
 
-    /** This commits, because a ROLLBACK would undo the application's reset of a tenant's schema. */
+    /** Uses COMMIT, because ROLLBACK could undo the statement with which the application reset a tenant's schema. */
     @Override
     void endRead() throws SQLException {
         end("CALL concordat.end_read_only_branch()", "COMMIT");
@@ -137,14 +144,15 @@ final class Postgres extends Dialect {
 
     /** Sends the statements that end the transaction and keep its work. */
     private void end(String... statements) throws SQLException {
-        if (usedSessionLocks) { // even if none is kept yet, because the last statement may have taken one
+        // Transfer even if keptLocks is empty, because the last statement may have taken a lock.
+        if (usedSessionLocks) {
             pending.add("CALL concordat.transfer_locks('" + keptLocks + "', '" + exemptLocks + "')");
         }
         pending.addAll(List.of(statements));
         forgettingReceiptsOnError(this::flush);
     }
 
-    /** After an error, the pool's receipts may all be outdated, and a retry may get another connection. */
+    /** Clears the pool's cached receipts on error. They may all be stale, and a retry may use another connection. */
     private <T> T forgettingReceiptsOnError(Work<T, SQLException> step) throws SQLException {
         try {
             return step.call();
@@ -161,10 +169,11 @@ final class Postgres extends Dialect {
 
     @Override
     void rollback() throws SQLException {
-        if (!begun || !usedSessionLocks) { // A lock may be older than the branch, as from a connect hook.
+        if (!begun || !usedSessionLocks) { // Keep locks that predate the branch, such as a connect hook's.
             run("ROLLBACK");
         } else {
-            // The branch's locks must not stay in the pool. A pooler may give another round trip to another session.
+            // Release the branch's session locks before the connection returns to the pool. Use the same round trip,
+            // because a connection pooler may route the next one to a different session.
             String unlock = exemptLocks.isEmpty()
                     ? "SELECT pg_catalog.pg_advisory_unlock_all()"
                     : "CALL concordat.release_locks('" + exemptLocks + "')";
@@ -178,8 +187,8 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * A branch whose validation has failed is prepared, and other serializable ones wait for it. Its receipt was never
-     * sent, so it cannot commit, and the library need not leave its rollback to the agent.
+     * Rolls back a branch that was prepared but failed validation, since other serializable branches are waiting for
+     * it. This is safe without the agent: the receipt was never sent, so the branch cannot commit.
      */
     private void rollBackUnvalidated() {
         try {
@@ -231,10 +240,10 @@ final class Postgres extends Dialect {
         }
 
         if (RESTORE_SETTINGS.equals(dueRestore)) {
-            dueRestore = null; // end_call includes it.
+            dueRestore = null; // end_call restores the settings too.
         }
         restoreIfDue();
-        pending.add("CALL concordat.end_call()"); // It goes with the next call's savepoint, or with the prepare.
+        pending.add("CALL concordat.end_call()"); // Sent with the next call's savepoint, or with the prepare.
     }
 
     @Override
@@ -244,14 +253,14 @@ final class Postgres extends Dialect {
 
     @Override
     public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
-        // A change for the session is undone only if another call follows.
+        // Session-level changes need to be saved only in a hold, where another call may follow.
         if (!text.localSettings().isEmpty()
                 || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
             tracksSettings = true;
             pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
                     + join(text.sessionSettings()) + "')");
         }
-        keepLocks(text); // If this has to ask the database, the begin goes with the question.
+        keepLocks(text); // If this queries the database, it also sends the pending begin.
 
         boolean provenBeginIsDue = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation);
         if (!mayCarryBegin || !provenBeginIsDue || text.changesSettings()) {
@@ -291,7 +300,7 @@ final class Postgres extends Dialect {
                 && ERRORS_OF_BEGIN.stream().anyMatch(String.valueOf(error.getSQLState())::startsWith);
     }
 
-    /** Even a branch that tracks no settings needs this, because mark_branch compares role and search_path. */
+    /** Applies even if the branch does not track settings, because mark_branch always checks role and search_path. */
     @Override
     public void keepSettings(SqlText text) {
         if (!text.sessionSettings().isEmpty()) {
@@ -299,11 +308,15 @@ final class Postgres extends Dialect {
         }
     }
 
-    /** Asks the database before and after each statement that takes or releases a session lock. */
+    /**
+     * Calls keep_locks before and after each statement that takes or releases a session lock, so that the lock lasts
+     * until the global commit.
+     */
     private void keepLocks(SqlText text) throws SQLException {
         boolean changes = text.changesAdvisoryLocks();
 
-        // Reading pg_locks is slow, so this waits for the first lock, which pg_locks could not tell from an older one.
+        // Reading pg_locks is slow, so postpone it until just before the branch's first advisory lock. Any later, the
+        // branch's locks would be indistinguishable from those that the connection already held.
         if (exemptLocks == null && (changes || text.has(SqlText.Form.TRANSACTION_LOCK))) {
             exemptLocks = query("SELECT concordat.exempt_locks()");
         }
@@ -333,7 +346,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void setSavepoint(String name) {
-        restoreIfDue(); // This precedes the savepoint, whose rollback would bring the settings back.
+        restoreIfDue(); // Restore first, or a rollback to this savepoint would bring the old settings back.
         pending.add("SAVEPOINT " + name);
     }
 
@@ -374,7 +387,10 @@ final class Postgres extends Dialect {
         }
     }
 
-    /** The savepoint was sent between the begin and the statement, so it exists only if the begin has succeeded. */
+    /**
+     * Rolls back after a combined begin and statement failed, which also reveals the part that failed. The savepoint
+     * was sent between the two, so it exists only if the begin succeeded.
+     */
     private void rollBackCarrier(String rollback) throws SQLException {
         try {
             run(rollback);
@@ -471,7 +487,7 @@ final class Postgres extends Dialect {
         return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
     }
 
-    /** Sends the begin that is due, and further statements in the same round trip. */
+    /** Sends the pending begin, followed by the given statements in the same round trip. */
     private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
         Begin begin = dueBegin;
         dueBegin = null;
@@ -499,21 +515,21 @@ final class Postgres extends Dialect {
             }
         }
 
-        // No statement of the application has run yet, so it need not see this error.
+        // Begin again with settings tracking. No application statement has run yet, so the retry is invisible.
         pool.listsSettings = true;
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
         dueBegin = begin;
         return sendBegin(then, trip);
     }
 
-    /** A function of the application could raise the same SQLSTATE, and must not run twice. */
+    /** Also checks the message: an application function could raise the same SQLSTATE, and must not run twice. */
     private static boolean asksForSettings(SQLException error) {
         return LISTS_SETTINGS.equals(error.getSQLState()) && error.getMessage().contains("settings to compare");
     }
 
     /**
-     * With parameters, most branches send the same text, so the driver can keep it prepared, and PostgreSQL need not
-     * parse it again. The driver's own settings decide that, as for the application's statements, so a pooler works.
+     * Sends the begin as a parameterized statement. Most branches then use identical SQL, which the driver can keep
+     * prepared to save parsing. The driver's usual settings decide whether it does, so connection poolers still work.
      */
     private List<String> runBegin(List<String> statements, Begin begin) throws SQLException {
         String text = String.join("; ", statements);
@@ -532,7 +548,7 @@ final class Postgres extends Dialect {
         statement.setLong(6, lockKey(state.terms.name()));
     }
 
-    /** Computes what the routine lock_key would, to save the database that work. */
+    /** Computes the same value as the lock_key routine, to take that work off the database. */
     private static long lockKey(String run) {
         try {
             byte[] hash = MessageDigest.getInstance("SHA-256").digest(run.getBytes(StandardCharsets.UTF_8));

@@ -6,14 +6,19 @@ import io.github.concordattx.internal.wire.Receipt;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 
-/** Prepares a branch, or ends it if it only read. The SQL is in each {@link Dialect}. */
+/** Prepares a branch, or simply ends it if it was read-only. Each {@link Dialect} supplies the SQL. */
 public final class Prepare {
-    /** For how long after its timeout the database remembers the commit of a watched branch, in milliseconds. */
+    /** How many milliseconds past its timeout a watched branch's commit marker is kept. */
     public static final long MARKER_LIFE = 60_000;
 
     private Prepare() {}
 
-    /** Prepares the branch, and returns its receipt or null. If that fails, the request has a failure. */
+    /**
+     * Prepares the branch. Errors are recorded as failures of the run.
+     *
+     * @param watched whether the outcome will be polled, in which case even a read-only branch is prepared
+     * @return the receipt, or null if the branch failed or had nothing to commit
+     */
     public static Receipt prepare(Branch branch, boolean watched) {
         return branch.locked(() -> {
             try {

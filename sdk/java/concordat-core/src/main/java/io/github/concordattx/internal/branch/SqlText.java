@@ -4,10 +4,12 @@ import java.util.List;
 import java.util.Set;
 
 /**
- * What the text of a statement reveals, as defined by {@code sdk/testdata/statements.json}. {@code SELECT debit(1)}
- * looks like a read and writes, so the text can make the library more careful, but never justifies undoing anything.
+ * The result of scanning an SQL string, as specified by {@code sdk/testdata/statements.json}. Scanning is only a
+ * heuristic: {@code SELECT debit(1)} looks like a read, but writes. The library may use the result to be more cautious,
+ * but never as proof that a statement is safe to undo.
  *
- * @param localSettings the settings that end with the transaction. Like the next, these names are safe in a literal
+ * @param localSettings the settings changed for the current transaction. The names are safe to embed in an SQL literal
+ * @param sessionSettings the settings changed for the session, which are equally safe to embed
  */
 public record SqlText(
         Set<Trait> traits,
@@ -15,53 +17,53 @@ public record SqlText(
         Set<String> localSettings,
         Set<String> sessionSettings,
         List<SavepointCommand> savepoints) {
-    /** Stands for a setting whose name or scope the text does not tell. */
+    /** A placeholder for a setting whose name or scope cannot be determined from the SQL. */
     public static final String UNKNOWN = "?";
-    /** Stands for the default database of a session in MariaDB and MySQL. */
+    /** A pseudo-setting that represents the session's default database in MariaDB and MySQL. */
     public static final String CATALOG = "catalog";
 
     public enum Trait {
-        /** Begins or ends a transaction, or removes the guards of the branch. */
+        /** Begins or ends a transaction, or resets the session state that protects the branch. */
         CONTROL,
         NOTIFY,
         /** Takes a session lock that cannot be kept until the global commit. */
         SESSION_LOCK,
-        /** Takes a session lock of PostgreSQL. */
+        /** Takes a PostgreSQL session-level advisory lock. */
         ADVISORY_LOCK,
-        /** Releases one. */
+        /** Releases a PostgreSQL session-level advisory lock. */
         ADVISORY_UNLOCK,
         /** May write or lock. */
         WRITE,
         /** Changes the state of the session. */
         SESSION,
-        /** Limits its own wait for locks. */
+        /** Sets its own lock timeout, for example with NOWAIT. */
         OWN_WAIT
     }
 
-    /** The verb is "savepoint", "release" or "rollback". The name is SQL, with its quotes. */
+    /** A savepoint statement. The verb is "savepoint", "release" or "rollback", and the name is a quoted identifier. */
     public record SavepointCommand(String verb, String name) {}
 
-    /** What else the scanner notes about the statements of a text. */
+    /** Syntactic properties. An SQL string has a form if at least one of its statements does. */
     public enum Form {
-        /** One starts with INSERT, UPDATE, DELETE or REPLACE. */
+        /** Starts with INSERT, UPDATE, DELETE or REPLACE. */
         ROW_CHANGE,
-        /** One starts with anything else. */
+        /** Starts with any other command. */
         OTHER_COMMAND,
-        /** One starts with SELECT or WITH. */
+        /** Starts with SELECT or WITH. */
         QUERY,
-        /** One has INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause. */
+        /** Contains INSERT, UPDATE, DELETE or MERGE anywhere, for example in a WITH clause. */
         CONTAINS_DML,
         READS_TABLES,
         SETS_ISOLATION,
-        /** One takes an advisory lock of PostgreSQL for the transaction. */
+        /** Takes a PostgreSQL transaction-level advisory lock. */
         TRANSACTION_LOCK,
-        /** One has the form of a plain read. */
+        /** Is a query that calls only harmless built-in functions. */
         PLAIN,
-        /** One has another form. */
+        /** Is anything other than such a query. */
         NOT_PLAIN
     }
 
-    /** Describes a method of the driver, which has no text. */
+    /** Describes a driver method that reaches the database without any SQL to scan. */
     public static SqlText of(Trait... traits) {
         return new SqlText(Set.of(traits), Set.of(), Set.of(), Set.of(), List.of());
     }
@@ -78,12 +80,12 @@ public record SqlText(
         return traits.contains(trait);
     }
 
-    /** Returns whether it only queries, as far as a text can tell. A view may still write or change a setting. */
+    /** Returns whether the SQL appears free of side effects. A view could still write or change a setting. */
     public boolean isPlainRead() {
         return has(Form.PLAIN) && !has(Form.NOT_PLAIN) && traits.isEmpty();
     }
 
-    /** Returns whether it takes or releases a session lock of PostgreSQL. */
+    /** Returns whether the SQL takes or releases a PostgreSQL session-level advisory lock. */
     public boolean changesAdvisoryLocks() {
         return has(Trait.ADVISORY_LOCK) || has(Trait.ADVISORY_UNLOCK);
     }
@@ -92,7 +94,7 @@ public record SqlText(
         return has(Trait.SESSION) || !localSettings.isEmpty();
     }
 
-    /** Returns whether it looks like a write, and is more than a query that locks. */
+    /** Returns whether the SQL may modify rows, as opposed to only locking them with SELECT FOR UPDATE. */
     public boolean mayChangeRows() {
         return has(Trait.WRITE) && (!has(Form.QUERY) || has(Form.CONTAINS_DML));
     }

@@ -1,6 +1,6 @@
 package io.github.concordattx.internal.branch;
 
-/** The rules by which a database reads quotes, comments and keywords. Only the scanner tells them apart. */
+/** A database's lexical rules for quotes, comments and keywords. Only the SQL scanner depends on these. */
 public enum Syntax {
     POSTGRES,
     MYSQL

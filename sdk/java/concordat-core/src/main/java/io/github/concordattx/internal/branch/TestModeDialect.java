@@ -11,8 +11,9 @@ import java.util.HashMap;
 import java.util.Map;
 
 /**
- * A branch in test mode: an ordinary transaction, or a savepoint in the test's own. It uses only JDBC, and so
- * cannot ask the database what has written, nor end a SET LOCAL before the run ends.
+ * Implements a branch in test mode as an ordinary transaction, or as a savepoint inside the test's transaction. It uses
+ * only portable JDBC, so it cannot ask the database whether a statement wrote, and a SET LOCAL stays in effect until
+ * the run ends.
  */
 final class TestModeDialect extends Dialect {
     private final boolean inTestTransaction;

@@ -5,7 +5,7 @@ import io.github.concordattx.Result;
 import io.github.concordattx.Work;
 import java.util.Map;
 
-/** What decides the transactions of a client: a cluster, or the test mode. */
+/** Runs a client's transactions and determines their outcome, either through a cluster or in test mode. */
 public interface Coordinator {
     <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E;
 

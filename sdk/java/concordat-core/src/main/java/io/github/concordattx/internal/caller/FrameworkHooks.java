@@ -28,7 +28,7 @@ public final class FrameworkHooks {
         return ALL.stream().anyMatch(hook -> hook.followLocalTransaction(callback));
     }
 
-    /** Calls a transaction function in its request, with the hooks around it. */
+    /** Calls a transaction function in the request's context, wrapped in all hooks. */
     static <T, E extends Throwable> T call(Request request, Work<T, E> function) throws E {
         Work<T, E> outer = function;
         for (FrameworkHook hook : ALL) {

@@ -1,6 +1,9 @@
 package io.github.concordattx.internal.caller;
 
-/** Names a transaction after its function. A lambda's class has no readable name, so its place in the source is used. */
+/**
+ * Derives a transaction's default name from its function. Lambda classes have no readable name, so a lambda is named
+ * after its location in the source code.
+ */
 public final class FunctionNames extends ClassValue<String> {
     private static final FunctionNames NAMES = new FunctionNames();
 
@@ -8,7 +11,7 @@ public final class FunctionNames extends ClassValue<String> {
         return NAMES.get(function.getClass());
     }
 
-    /** When a lambda is first used, the method that has created it is usually still on the stack. */
+    /** Searches the stack, which usually still contains the method that created the lambda when it is first used. */
     @Override
     protected String computeValue(Class<?> type) {
         if (!type.isHidden()) {

@@ -6,22 +6,26 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
 
 /**
- * Chooses how long the runs of one client wait for a lock.
+ * Chooses the lock timeout for each of a client's runs.
  *
- * <p>A run must wait in the database's queue, or it never gets a popular row. But no database sees a deadlock across two
- * databases, and only a timeout ends one. So runs wait patiently until one times out. Transactions of that name then
- * probably deadlock, and for a while they give up quickly and retry. The jitter lets one side of a deadlock survive.
+ * <p>Two needs compete. To acquire a heavily contended row, a run must stay in the database's lock queue, which calls
+ * for a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly calls
+ * for a short timeout.
+ *
+ * <p>Runs therefore start with a long timeout. If it expires, transactions with the same name are suspected of
+ * deadlocking, and for the next 10 s they time out quickly and retry. Random jitter lets one side of a deadlock
+ * survive.
  */
 final class LockTimeouts {
     private static final long MEMORY = 10_000;
 
-    /** A patient wait is one whose timeout suggests a deadlock. */
+    /** A lock timeout. {@code patient} marks the long timeout, whose expiry suggests a deadlock. */
     record Choice(long millis, boolean patient) {}
 
-    /** When each name last timed out. */
+    /** The names suspected of deadlocking, each with the time at which its long timeout last expired. */
     private final Map<String, Long> suspects = new ConcurrentHashMap<>();
 
-    /** The timeout is that of the run, and the age that of its transaction. */
+    /** Chooses a lock timeout, given the run's timeout and the transaction's age across all runs, in milliseconds. */
     Choice choose(String name, boolean mayRetry, long timeout, long age) {
         if (!mayRetry) {
             return new Choice(random(0.25 * timeout, 0.5 * timeout), false);

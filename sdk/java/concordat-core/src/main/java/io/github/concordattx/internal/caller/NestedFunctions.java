@@ -6,7 +6,7 @@ import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.wire.RunState;
 import java.util.List;
 
-/** Runs a transaction function that is called inside a run. It joins that run, and commits nothing itself. */
+/** Runs a transaction function called inside an existing run. It joins that run instead of committing separately. */
 public final class NestedFunctions {
     private NestedFunctions() {}
 

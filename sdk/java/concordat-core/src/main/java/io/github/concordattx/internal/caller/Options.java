@@ -4,7 +4,7 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.wire.Names;
 
-/** The options of a transaction. The id and the name are null unless the application has chosen them. Times are milliseconds. */
+/** A transaction's options. The id and name are null until they are chosen. Durations are in milliseconds. */
 public record Options(
         String id,
         String name,

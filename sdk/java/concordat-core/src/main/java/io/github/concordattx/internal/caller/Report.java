@@ -14,8 +14,9 @@ import java.util.List;
 import java.util.Map;
 
 /**
- * What the console shows about a transaction (L14). The cluster itself sees nothing of a run that rolls back before its
- * Submit. A report has no messages, because those may contain the application's data.
+ * Collects the summary of a transaction that the console displays (L14). Without this report, the cluster would know
+ * nothing about runs that roll back before their Submit. Reports omit error messages, which may contain application
+ * data.
  */
 final class Report {
     private static final int MAX_NAME = 100;
@@ -27,12 +28,12 @@ final class Report {
     private String failure;
     private String participant = "";
 
-    /** The id, the status and the calls of the last run, or null before the first. */
+    /** The latest run's id. Like {@code status} and {@code calls}, it is null before the first run. */
     private String id;
 
     private ClusterClient.Status status;
     private CallLog calls;
-    /** The last run has rolled back, and the cluster has no record of that. */
+    /** Whether the latest run rolled back without the cluster recording it, so that a separate report is needed. */
     private boolean isNews;
 
     Report(String name) {
@@ -48,7 +49,7 @@ final class Report {
         isNews = false;
     }
 
-    /** The function has thrown an exception of its own, or the prepare was interrupted or has thrown one. */
+    /** Records an exception thrown by the transaction function, or an interrupt or exception during the prepare. */
     void functionFailed(Request request, Throwable error) {
         boolean cancelled = Thread.currentThread().isInterrupted() || error instanceof InterruptedException;
         String kind = request.run.wasUnavailable() ? "UNAVAILABLE" : "APPLICATION_ERROR";
@@ -112,7 +113,7 @@ final class Report {
         return BigDecimal.valueOf(millis, 3).toPlainString() + "s";
     }
 
-    /** Follows the last run. A commit sends none: its Submit, if it had one, has carried the report. */
+    /** Reports a rollback after the final run. A commit needs no separate request: its Submit carries the report. */
     void sendIfNews(ClusterClient cluster) {
         if (isNews) {
             boolean cancelled =

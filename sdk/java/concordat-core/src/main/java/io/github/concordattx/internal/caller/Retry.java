@@ -21,7 +21,7 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
 
-/** Runs a caller's function until a run commits, its failure is final, or no retry is left. */
+/** Retries a transaction function until a run commits, fails permanently, or exhausts the retry limit or deadline. */
 final class Retry {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
     private static final int MAX_REPEATED_CALLS = 3;
@@ -29,7 +29,7 @@ final class Retry {
     private final ClusterClient cluster;
     private final Keys keys;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
-    /** The names of the transactions for which a warning was logged, each with that warning. */
+    /** The warnings already logged, keyed by transaction name and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
     Retry(ClusterClient cluster, Keys keys) {
@@ -53,7 +53,8 @@ final class Retry {
                 id = options.idFor(status);
                 checkFree(options.id(), deadline);
             } catch (ConcordatException.ClusterError e) {
-                // A retry may have only a moment left to reach the cluster. The run before tells where the time went.
+                // Near the deadline, a retry has almost no time to reach the cluster. Report the previous run's error,
+                // which explains why time ran out.
                 boolean outOfTime = Timers.now() + ClusterClient.MAX_PAUSE >= deadline;
                 if (last == null || !outOfTime) {
                     throw e;
@@ -77,14 +78,14 @@ final class Retry {
             } catch (Run.Failed failed) {
                 report.runFailed(request, failed.exception);
                 if (failed.exception instanceof ConcordatException.UnknownOutcome) {
-                    throw failed.exception; // An earlier run's exception would promise a rollback.
+                    throw failed.exception; // An earlier run's exception would wrongly imply a rollback.
                 }
 
-                // If the deadline has cut this run short, the one before tells more.
+                // If the deadline cut this run short, the previous run's error is more informative.
                 boolean cutShort = request.run.hasTimedOut() && timeout < options.timeout() && last != null;
                 last = cutShort ? last : failed.exception;
 
-                // A second call that happens in every run comes from the application, and not from a proxy.
+                // A second call that recurs in every run is made by the application, not by a retrying proxy.
                 boolean keepsCallingTwice =
                         last instanceof ConcordatException.SecondCall && ++repeatedCalls > MAX_REPEATED_CALLS;
                 if (!failed.retryable || keepsCallingTwice) {
@@ -101,10 +102,11 @@ final class Retry {
 
             boolean failedAtSubmit = request.run.failure() == null;
             if (failedAtSubmit) {
-                checkFree(options.id(), deadline); // The cluster may have refused because another call has committed.
+                // The cluster may have refused the run because another caller committed the same id.
+                checkFree(options.id(), deadline);
             }
             if (last instanceof ConcordatException.SecondCall) {
-                throw last; // It usually happens in every run, and has advice of its own.
+                throw last; // Do not suggest more retries: this error usually recurs, and includes its own advice.
             }
             if (!mayRetry) {
                 String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
@@ -129,7 +131,7 @@ final class Retry {
         return Timers.now() < deadline;
     }
 
-    /** Throws if the application has chosen an id that another call has used. */
+    /** Throws if the application's chosen id has already been used. Waits while that transaction is undecided. */
     private void checkFree(String chosenId, long deadline) {
         if (chosenId == null) {
             return;
@@ -141,7 +143,7 @@ final class Retry {
             try {
                 reply = cluster.check(chosenId, deadline);
             } catch (ConcordatException.ClusterError e) {
-                // A cluster error promises that nothing was committed, which would be a guess in these two cases.
+                // ClusterError implies that nothing committed, which we cannot promise in these two cases.
                 boolean mayCommit = seenUndecided || e.reason().equals("MAY_HAVE_COMMITTED");
                 throw mayCommit ? UnknownOutcomes.unanswered(chosenId, e) : e;
             }

@@ -19,9 +19,15 @@ import java.util.Map;
 import java.util.concurrent.CancellationException;
 import java.util.stream.Stream;
 
-/** One execution of a caller's function, and its end: the Submit, the Release or a one-phase commit. */
+/**
+ * Executes a transaction function once and completes the run. A successful run asks the cluster to commit (Submit), or
+ * commits in one phase. A failed run rolls back and asks the cluster to free any remaining branches (Release).
+ */
 final class Run {
-    /** The run did not commit, or its outcome is unknown. This is distinct from all that the function may throw. */
+    /**
+     * Signals that the run did not commit, or that its outcome is unknown. A dedicated type keeps this distinct from
+     * anything that the function itself throws.
+     */
     @SuppressWarnings("serial")
     static final class Failed extends Exception {
         final ConcordatException exception;
@@ -45,7 +51,7 @@ final class Run {
     private Outcome outcome = Outcome.ABORT;
     private boolean inOnePhase;
 
-    /** The deadline is that of the transaction. */
+    /** Creates a run. The deadline applies to the whole transaction, including retries. */
     Run(
             ClusterClient cluster,
             ClusterClient.Status status,
@@ -59,7 +65,7 @@ final class Run {
         this.report = report;
         this.deadline = deadline;
 
-        // Only the cluster's log makes an id an idempotency key.
+        // A chosen id rules out one-phase commit, because idempotency depends on the cluster's log.
         chosenId = options.id() != null;
         allowsOnePhase = options.onePhaseCommit() && !chosenId;
     }
@@ -72,7 +78,7 @@ final class Run {
                 throw e;
             }
 
-            // A driver or a callback has thrown this after the commit was requested. It must not look like a rollback.
+            // A driver or callback threw after the commit was requested, so this must not be reported as a rollback.
             String id = request.run.id;
             throw new Failed(inOnePhase ? UnknownOutcomes.ofOnePhase(id, e) : UnknownOutcomes.unanswered(id, e), false);
         }
@@ -139,7 +145,7 @@ final class Run {
         }
     }
 
-    /** Commits the only branch without the cluster (L16). Returns false if it only read. */
+    /** Commits the only branch without the cluster (L16). Returns false if the branch was read-only. */
     private boolean commitOnePhase() throws Failed {
         outcome = Outcome.UNDECIDED;
         OnePhase.Outcome ofBranch = request.commitOnePhase();
@@ -147,7 +153,7 @@ final class Run {
             throw new Failed(UnknownOutcomes.ofOnePhase(request.run.id, ofBranch.unknown()), false);
         }
 
-        // The timeout or another thread may have failed the run during the commit. That came too late.
+        // Once the branch has committed, ignore any failure that the timeout or another thread recorded meanwhile.
         if (!ofBranch.committed()) {
             giveUpIfFailed();
         }
@@ -157,7 +163,8 @@ final class Run {
 
     private Failed failed(Throwable thrown) {
         Failure failure = request.run.failure();
-        // Without a receipt or a read of that participant, a proxy has probably repeated the call (L3).
+        // If we have seen neither a receipt nor a read for that participant, a proxy probably repeated the call, and a
+        // retry may succeed (L3).
         boolean repeatedCall = failure.kind() == Failure.Kind.SECOND_CALL
                 && !request.run.receipts.protectedReads().contains(failure.participant())
                 && request.run.receipts.all().stream()
@@ -178,7 +185,7 @@ final class Run {
         }
     }
 
-    /** Returns whether all own branches are settled. */
+    /** Commits or rolls back the caller's own branches, and returns whether all of them were settled. */
     private boolean settle(boolean commit) {
         outcome = commit ? Outcome.COMMIT : Outcome.ABORT;
         return request.branches.settle(commit);
@@ -198,13 +205,16 @@ final class Run {
         Map<String, Object> fields =
                 new HashMap<>(Map.of("run", request.run.terms.run(), "since", status.index(), "receipts", receipts));
         if (request.sender.tickets.areUsed()) {
-            // The agents then end the holds that no request can reach, such as one whose first response was lost (H8).
+            // Have the agents end any unreachable holds, such as a hold whose first response was lost (H8).
             fields.put("held", true);
         }
         return fields;
     }
 
-    /** With a chosen id, only the run tells this Submit from that of another call with the same payloads. */
+    /**
+     * Returns whether the Submit must identify this run. Receipts require that, and so does a chosen id: nothing else
+     * distinguishes this Submit from another one with the same id and payloads.
+     */
     private boolean namesRun() {
         return chosenId || !all().isEmpty();
     }
@@ -217,7 +227,7 @@ final class Run {
     private List<String> commit() throws Failed {
         boolean hasReceipts = !all().isEmpty();
         if (!hasReceipts && request.hasCalled()) {
-            release(); // A failed call, also one of a service, may have left a branch.
+            release(); // A failed call, even one made by a downstream service, may have left a branch behind.
         }
         if (!hasReceipts && request.effects.payloads().isEmpty()) {
             outcome = Outcome.COMMIT;
@@ -256,7 +266,10 @@ final class Run {
         return resolveError(tries, error);
     }
 
-    /** A proxy may have repeated the Submit, so an error does not prove that the run will never commit. A Release does. */
+    /**
+     * Determines the outcome after a Submit returned an error. The error does not rule out a commit, because a proxy
+     * may have repeated the Submit. Only the response to a Release is conclusive.
+     */
     private List<String> resolveError(ClusterClient.Tries tries, ConcordatException error) throws Failed {
         Outcome released = namesRun() ? release() : Outcome.UNDECIDED;
         if (released == Outcome.COMMIT) {
@@ -268,7 +281,7 @@ final class Run {
             throw new Failed(UnknownOutcomes.unanswered(request.run.id, error), false);
         }
 
-        // Without an ABORT, the outcome for the callbacks stays undecided, as it does for the branches.
+        // Unless the Release returned ABORT, the outcome remains undecided for both callbacks and branches.
         if (tries.last.action() != ClusterClient.NextAction.RETRY) {
             throw new Failed(error, false);
         }

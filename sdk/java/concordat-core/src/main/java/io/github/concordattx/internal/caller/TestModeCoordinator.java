@@ -19,14 +19,14 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiConsumer;
 
-/** Decides the transactions of the test mode, in this process. */
+/** Runs transactions in test mode, deciding their outcome in-process instead of through a cluster. */
 public final class TestModeCoordinator implements Coordinator {
-    /** The timeout of a run in milliseconds. A test may be paused in a debugger. */
+    /** The run timeout in milliseconds. It is long enough for a test to be paused in a debugger. */
     private static final long TIMEOUT = 3_600_000;
 
     private final Set<String> committed = ConcurrentHashMap.newKeySet();
     private volatile boolean forceRetry;
-    /** Gets the participant and the JSON text of each payload that commits. */
+    /** Receives the participant name and JSON of each committed payload. */
     private final BiConsumer<String, String> payloads;
 
     public TestModeCoordinator(BiConsumer<String, String> payloads) {
@@ -37,7 +37,7 @@ public final class TestModeCoordinator implements Coordinator {
         forceRetry = on;
     }
 
-    /** Forgets the committed ids, and forces no more retries. */
+    /** Clears the committed ids and turns off forced retries. */
     public void reset() {
         committed.clear();
         forceRetry = false;

@@ -1,7 +1,7 @@
 /**
- * A function runs until it commits. {@code Run} executes it once and asks the cluster to commit, and {@code Retry}
- * runs it again after a conflict.
+ * Runs transaction functions on behalf of a caller. {@code Run} executes the function once and asks the cluster to
+ * commit. {@code Retry} starts a new run after a conflict.
  *
- * <p>The rules are in {@code docs/design/libraries/caller.md}.
+ * <p>See {@code docs/design/libraries/caller.md} for the specification.
  */
 package io.github.concordattx.internal.caller;

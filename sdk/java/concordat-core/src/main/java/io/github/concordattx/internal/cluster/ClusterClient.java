@@ -38,11 +38,14 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.ReentrantLock;
 import javax.net.ssl.SSLContext;
 
-/** The HTTP interface of the nodes: finds the leader, and repeats requests. Times are those of {@link Timers#now}. */
+/**
+ * A client for the cluster's HTTP API. It discovers the leader and resends failed requests; each transmission of a
+ * request is called a <em>try</em>. Durations are in milliseconds, and deadlines use the {@link Timers#now} clock.
+ */
 public final class ClusterClient {
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
-    /** The longest pause between two tries. So a request may be given up this long before its deadline. */
+    /** The maximum backoff between tries. A request may therefore give up this long before its deadline. */
     public static final long MAX_PAUSE = 500;
 
     static final long STATUS_TIMEOUT = 1000;
@@ -50,22 +53,27 @@ public final class ClusterClient {
     private static final long RELEASE_WAIT = 1000;
     private static final long RELEASE_TIMEOUT = 10_000;
     private static final long REPORT_TIMEOUT = 1000;
-    /** How long a search waits for the leader once it has another node to use. */
+    /** How long discovery keeps waiting for the leader after another usable node has responded. */
     private static final long LEADER_WAIT = 100;
 
     private static final long STATUS_LIFE = 10_000;
     private static final long TRY_TIMEOUT = 5000;
     private static final long MIN_TRY_TIMEOUT = 500;
 
-    /** What a node that knows the leader has said. The node is an index of the URLs. The time is that of the question. */
+    /**
+     * The status reported by a node that knows the leader.
+     *
+     * @param node the node's position in the list of URLs
+     * @param time when the status was requested
+     */
     public record Status(int node, String index, String idPrefix, String cluster, String leader, long term, long time) {
-        /** Returns null unless the node can take a call to a leader. */
+        /** Parses a status reply. Returns null unless the node is the leader or can forward requests to it. */
         static Status of(int node, Reply reply, long time) {
             String clusterId = reply.text("/cluster_id");
             String leader = reply.text("/leader");
             String term = reply.text("/term");
 
-            // A node that is still starting has not applied its log. Every node would reject a call without the id.
+            // A starting node does not know the cluster id until it applies its log, and our requests need that id.
             boolean starting = clusterId.isEmpty();
             boolean knowsLeader = !leader.isEmpty() || reply.isTrue("/ready");
             if (reply.status != 200 || starting || !knowsLeader) {
@@ -89,7 +97,7 @@ public final class ClusterClient {
         FAIL
     }
 
-    /** The end of a try: an answer, or an error. The status is 0 without a response. */
+    /** The result of one try, successful or not. The status is 0 if no usable response arrived. */
     public record Reply(int status, Json body, boolean sent, Throwable cause) {
         static Reply of(HttpResponse<String> response) {
             try {
@@ -141,7 +149,7 @@ public final class ClusterClient {
             return status == 200 && !Set.of("", "HEURISTIC_NONE").contains(text("/heuristic"));
         }
 
-        /** Returns whether a node vouches that the try has had no effect. A proxy's error never proves that. */
+        /** Returns whether a node guarantees that the try had no effect. An error from a proxy never proves that. */
         boolean rejected() {
             return isTrue("/details/rejected");
         }
@@ -173,15 +181,20 @@ public final class ClusterClient {
         }
     }
 
-    /** A request to the leader. The body is null for a GET. It keeps its trace, because another thread may send it. */
+    /**
+     * A request to the leader. The body is null for a GET. The trace headers are captured up front, because another
+     * thread may send the request.
+     */
     private record Message(String path, Json body, Map<String, String> traceHeaders) {}
 
     private record Connector(Credentials credentials, HttpClient http) {}
 
-    /** The last reply to a request, and what its failed tries may have done. */
+    /** The combined result of all tries of a request. */
     public static final class Tries {
         public Reply last;
+        /** Whether any try was sent. */
         public boolean sent;
+        /** Whether any failed try may nevertheless have taken effect. */
         public boolean unanswered;
     }
 
@@ -193,15 +206,15 @@ public final class ClusterClient {
     private final ReentrantLock search = new ReentrantLock();
     private final AtomicInteger unansweredSubmits = new AtomicInteger();
     private final FailureDetector detector;
-    /** Null before the first search, which precedes every other request. */
+    /** Null until the first leader discovery, which precedes all other requests. */
     private volatile Connector connector;
 
-    /** Null if the last search found no leader, or a try has failed since. */
+    /** The cached status, or null if the last discovery found no leader or a try has failed since. */
     private volatile Status status;
 
     private volatile Reply searchError;
 
-    /** The node of the last failed try, which the next search avoids, or -1. */
+    /** The node at which a try last failed, or -1. The next discovery avoids this node. */
     private volatile int failedNode = -1;
 
     public ClusterClient(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
@@ -214,8 +227,8 @@ public final class ClusterClient {
     }
 
     /**
-     * Returns a recent status. Before a run it also waits while a Submit is unanswered: without a leader, each new run
-     * would leave prepared branches that nothing can decide (L8).
+     * Returns a recent status. If {@code beforeRun} is set, this also waits until no Submit is unanswered. Without a
+     * leader, every new run would leave behind prepared branches that hold locks and cannot be decided (L8).
      */
     public Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
@@ -249,7 +262,7 @@ public final class ClusterClient {
         return error.action() != NextAction.RESEND;
     }
 
-    /** Returns the last status if it is recent, or else asks the nodes. One thread at a time does so. */
+    /** Returns the cached status if it is recent, and otherwise queries the nodes, one thread at a time. */
     private Status find(String id, long deadline) {
         Status known = status;
         if (known != null && Timers.now() - known.time < STATUS_LIFE) {
@@ -273,16 +286,16 @@ public final class ClusterClient {
         }
     }
 
-    /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
+    /** Queries all nodes concurrently. Prefers the leader, but uses the node that just failed only as a last resort. */
     @SuppressWarnings("FutureReturnValueIgnored")
     private Status askAll(String id, long deadline) throws InterruptedException {
-        readCredentials(id); // Unusable ones fail here, on the application's thread.
+        readCredentials(id); // Invalid credentials fail here, on the application's thread.
 
         long time = Timers.now();
         BlockingQueue<Map.Entry<Integer, Reply>> replies = new LinkedBlockingQueue<>();
         for (int i = 0; i < nodes.size(); i++) {
             int node = i;
-            // The request outlives the search, so that a slow handshake can finish and serve the next one.
+            // Let the request outlive this discovery, so that a slow handshake can finish and benefit the next one.
             Timers.after(0, () -> replies.add(Map.entry(node, askStatus(node, TRY_TIMEOUT))));
         }
 
@@ -306,7 +319,7 @@ public final class ClusterClient {
                 }
             }
         }
-        // An error is final only if that of every node is.
+        // Report a permanent error only if every node returned one.
         searchError = errors.size() < nodes.size()
                 ? null
                 : Collections.min(errors, Comparator.comparing(ClusterClient::isFinal));
@@ -317,7 +330,7 @@ public final class ClusterClient {
         return send(node, request(node, "/v1/cluster", STATUS_TIMEOUT), null, timeout, new Timers.Alarm());
     }
 
-    /** Makes the client ask the nodes again, unless it has done so since that status; it then returns false. */
+    /** Invalidates the cached status. Returns false if {@code old} has already been replaced or invalidated. */
     boolean forget(Status old) {
         boolean current = old.equals(status);
         if (current) {
@@ -334,7 +347,7 @@ public final class ClusterClient {
     }
 
     private static HttpClient newHttpClient(SSLContext tls) {
-        // Nothing that handles a response blocks, so it needs no hand-over to another thread.
+        // Response handling never blocks, so it can run inline instead of on another thread.
         return HttpClient.newBuilder()
                 .version(HttpClient.Version.HTTP_1_1)
                 .executor(Runnable::run)
@@ -343,9 +356,9 @@ public final class ClusterClient {
     }
 
     /**
-     * Replaces the HTTP client if the files have changed. While they cannot be read, the old one stays. Only a search does
-     * this. That is often enough: one follows each failed try, as with an expired certificate, and each {@link
-     * #STATUS_LIFE}.
+     * Reloads the credentials, and replaces the HTTP client if they changed. If the files are unreadable, the existing
+     * client is kept. Reloading during leader discovery is sufficient, because discovery runs whenever the status is
+     * older than {@link #STATUS_LIFE} and after a failed try, such as one with an expired certificate.
      */
     private void readCredentials(String id) {
         Connector last = connector;
@@ -388,14 +401,18 @@ public final class ClusterClient {
         return reply;
     }
 
-    /** If it blocks runs, no run starts while it is unanswered (L8). A slow vote on a payload must not have that effect. */
+    /**
+     * Sends a Submit. If {@code blocksRuns} is set, no new run starts while it is unanswered (L8). Pass false for a
+     * Submit with payloads, which may merely be waiting for a slow vote.
+     */
     public Tries submit(Status start, Map<String, Object> body, long deadline, boolean blocksRuns) {
         return call(start, message(SUBMIT, body), deadline, blocksRuns);
     }
 
     /**
-     * Gives up a run, even if the thread is interrupted. If that fails, the agents roll back at the run's timeout. Only
-     * the waiting ends after 1 s, so that a slow try or a later one still frees the locks.
+     * Asks the cluster to abandon a run, even if this thread is interrupted. This waits at most 1 s, after which the
+     * request continues in the background so that it can still free the locks. If it never succeeds, the agents roll
+     * back when the run times out.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     public Outcome release(Status start, String id, Map<String, Object> body) {
@@ -448,7 +465,7 @@ public final class ClusterClient {
                     return tries;
                 }
 
-                // A later rejection says nothing about this try, which may still commit. So this is never reset.
+                // This try may still commit even if a later one is rejected, so the unanswered flag is never reset.
                 boolean mayHaveEffect = reply.sent && !reply.rejected();
                 if (mayHaveEffect && !tries.unanswered) {
                     tries.unanswered = true;
@@ -469,7 +486,7 @@ public final class ClusterClient {
                 Status found = find(null, deadline);
                 node = found != null ? found.node : (node + 1) % nodes.size();
                 target = Objects.requireNonNullElse(found, target);
-                if (!tries.unanswered) { // Only the same cluster knows what an unanswered try did.
+                if (!tries.unanswered) { // After an unanswered try, stay with the cluster that may have executed it.
                     cluster = target.cluster;
                 }
             }
@@ -503,7 +520,10 @@ public final class ClusterClient {
         }
     }
 
-    /** Knows whether a try was sent. The type of an exception would not prove that it was not, and never will be. */
+    /**
+     * A request body that records whether the client started to send it. Withdrawing the body guarantees that it was
+     * not sent and never will be, which no exception type can prove.
+     */
     private record Body(BodyPublisher bytes, AtomicBoolean taken) implements BodyPublisher {
         boolean withdraw() {
             return !taken.getAndSet(true);
@@ -520,7 +540,7 @@ public final class ClusterClient {
         }
     }
 
-    /** The pauses between tries grow slowly, so that a caller does not sleep long past the end of an election. */
+    /** Returns the next backoff. It grows slowly, so that callers resume soon after a leader election ends. */
     public static long nextPause(long millis) {
         return Math.min(millis + millis / 4, MAX_PAUSE);
     }

@@ -71,7 +71,7 @@ record Credentials(String identity, String authorities) {
         return context;
     }
 
-    /** Unlike PKCS #12, this type accepts a chain that includes the old and the new CA. */
+    /** Creates a JKS key store. Unlike PKCS #12, JKS accepts a chain that contains both the old and the new CA. */
     private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
         KeyStore store = KeyStore.getInstance("JKS");
         store.load(null, null);
@@ -111,7 +111,10 @@ record Credentials(String identity, String authorities) {
         return "Credentials";
     }
 
-    /** A participant on a node's host has a certificate of the same CA. The JDK adds the check of the host name. */
+    /**
+     * Rejects server certificates whose SPIFFE role is not "node". The JDK's host name check is not enough, because a
+     * participant on a node's host has a certificate from the same CA.
+     */
     private record OnlyNodes(X509TrustManager trust) implements X509TrustManager {
         @Override
         public void checkServerTrusted(X509Certificate[] chain, String type) throws CertificateException {

@@ -7,23 +7,24 @@ import java.util.Set;
 import java.util.concurrent.Future;
 
 /**
- * Asks the nodes for their status on behalf of all slow tries of a client. It runs while there are any.
+ * Aborts requests that are stuck on a dead node or former leader, so that they can be resent elsewhere.
  *
- * <p>A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep
- * its locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. See "Following a failover" in
+ * <p>A machine that dies does not close its connections. A request sent to it would wait for its full timeout while the
+ * run holds locks. Slowness alone proves nothing, however, since a Submit may be waiting for a vote. While any request
+ * is slow, the detector therefore probes all nodes for evidence of a failover. See "Following a failover" in
  * docs/design/libraries/cluster.md.
  */
 final class FailureDetector {
-    /** After so many milliseconds, the detector watches a try. */
+    /** The number of milliseconds after which a request counts as slow. */
     private static final long SLOW_AFTER = 500;
-    /** The milliseconds between two probes to a URL. */
+    /** The interval between probes of a URL, in milliseconds. */
     private static final long INTERVAL = 100;
-    /** After so many probes in a row without a response, a URL is silent. */
+    /** The number of consecutive unanswered probes after which a URL counts as unresponsive. */
     private static final int SILENT_AFTER = 10;
 
     private final ClusterClient cluster;
     private final Set<Watch> waiting = new HashSet<>();
-    /** The probes to each URL since its last response. */
+    /** For each URL, the number of probes sent since its last response. */
     private final int[] unanswered;
 
     private boolean running;
@@ -33,7 +34,7 @@ final class FailureDetector {
         this.unanswered = new int[nodes];
     }
 
-    /** One try. Its alarm rings if it is better sent to another node. */
+    /** Monitors one in-flight request. The alarm rings if the request should be resent to another node. */
     final class Watch implements AutoCloseable {
         final Timers.Alarm alarm = new Timers.Alarm();
 
@@ -54,7 +55,7 @@ final class FailureDetector {
         }
     }
 
-    /** Watches a try that the current thread is about to send to a node. The status is the latest that it knows. */
+    /** Starts monitoring a request that this thread is about to send, based on the given cluster status. */
     Watch watch(int node, ClusterClient.Status status) {
         Watch watch = new Watch(node, status);
         watch.timer = Timers.after(SLOW_AFTER, () -> join(watch));
@@ -78,8 +79,8 @@ final class FailureDetector {
     }
 
     /**
-     * Sends a probe to each URL, or stops the detector. It does not wait for earlier probes: behind a load
-     * balancer, one may hang at the dead machine while the next reaches a node that lives.
+     * Probes every URL, or stops the detector if no slow requests remain. It does not wait for earlier probes: behind a
+     * load balancer, one probe may hang on the dead machine while the next reaches a healthy node.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     private synchronized void probeAll() {
@@ -98,7 +99,7 @@ final class FailureDetector {
         }
     }
 
-    /** Gives up the tries that the result of a probe shows to be hopeless. */
+    /** Processes a probe's result, and aborts the requests that are no longer worth waiting for. */
     private synchronized void learn(int node, ClusterClient.Reply reply) {
         if (reply.status() != 0) {
             unanswered[node] = 0;
@@ -121,13 +122,13 @@ final class FailureDetector {
         }
     }
 
-    /** Returns null if a try that was sent with the old status should go on waiting. */
+    /** Returns why a request sent under the old status should be aborted, or null if it should keep waiting. */
     private static String reasonToGiveUp(ClusterClient.Status old, ClusterClient.Status news, boolean silent) {
         if (!news.cluster().equals(old.cluster())) {
             return null;
         }
 
-        // A node that lags names a leader of an earlier term.
+        // Compare terms too, because a lagging node may still report the leader of an earlier term.
         boolean replaced = !news.leader().equals(old.leader()) && news.term() > old.term();
         if (replaced) {
             return "node " + news.leader() + " leads now";

@@ -1,7 +1,7 @@
 /**
- * A request reaches the leader. {@code ClusterClient} finds it and repeats tries, and {@code FailureDetector} ends a
- * try at a dead machine.
+ * Delivers requests to the cluster's leader. {@code ClusterClient} discovers the leader and resends failed requests.
+ * {@code FailureDetector} aborts requests that are stuck on a dead machine.
  *
- * <p>The rules are in {@code docs/design/libraries/cluster.md}.
+ * <p>See {@code docs/design/libraries/cluster.md} for the specification.
  */
 package io.github.concordattx.internal.cluster;

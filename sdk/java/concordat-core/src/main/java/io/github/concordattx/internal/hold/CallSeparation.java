@@ -12,8 +12,11 @@ import java.util.List;
 import java.util.concurrent.Semaphore;
 
 /**
- * Separates the calls that share a held branch: each can be undone alone, and none sees the session state of another. It
- * follows the connection from one call's {@link HeldBranch} to the next, and needs that branch's lock.
+ * Isolates the calls that share a held branch, so that a call can be rolled back without losing earlier calls, and no
+ * call inherits another's session state. Calls are identified by their step number within the {@link Hold}.
+ *
+ * <p>One instance moves with the connection from each call's {@link HeldBranch} to the next. All methods require that
+ * branch's lock.
  */
 final class CallSeparation implements CallBoundary {
     private static final String LOST_LOCKS = "this write could lose an update: an earlier call has read with a lock,"
@@ -21,23 +24,23 @@ final class CallSeparation implements CallBoundary {
             + " isolation of the whole service to REPEATABLE READ";
 
     private final Hold hold;
-    /** The steps that have used the branch. Each has begun with a savepoint, which stays open. */
+    /** The steps that have used the branch. Each started with a savepoint that is still open. */
     private final List<Integer> usedBy = new ArrayList<>();
 
     /** Whether an earlier call has changed the session in a way that cannot be restored. */
     private boolean inheritsSession;
-    /** Whether any call has changed the session. The pool must not get such a connection back. */
+    /** Whether any call has changed the session. If so, the connection must not be reused by the pool. */
     private boolean changedSession;
 
-    /** The steps whose rows the caller believes to be locked, although a rollback has released them. */
+    /** The steps whose row locks were released by a local rollback, although the caller still relies on them. */
     private final List<Integer> stepsWithLostLocks = new ArrayList<>();
 
-    // The running call
+    // State of the current call
     private int step;
     private boolean inheritsConnection;
     private boolean hasStatement;
     private boolean wrote;
-    /** It has sent a statement, and the database has not confirmed since that it has only read. */
+    /** Whether the call has sent a statement since the database last confirmed that it had not written. */
     private boolean mayHaveWritten;
 
     private boolean leavesSession;
@@ -62,7 +65,7 @@ final class CallSeparation implements CallBoundary {
         return hasStatement;
     }
 
-    /** Fails the run if this call would get the tenant or role of an earlier one. */
+    /** Fails the run if this call could inherit an earlier call's tenant or role. */
     @Override
     public void checkSession(Branch branch, Handle handle) {
         if (handle.hasSettings()) {
@@ -115,14 +118,14 @@ final class CallSeparation implements CallBoundary {
         dialect.setCallDepth(usedBy.size());
     }
 
-    /** Marks where the running call begins. */
+    /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // The probe asks about the next savepoint, so it comes first.
+        // The write probe covers the next savepoint, so it must be created first.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }
 
-    /** Undoes the running call. The branch keeps its snapshot, even if this call has begun it. */
+    /** Rolls back the current call. The branch keeps its snapshot, even if this call established it. */
     void rollBackCall(Dialect dialect) throws SQLException {
         dialect.rollbackTo(savepoint(step));
 
@@ -130,7 +133,7 @@ final class CallSeparation implements CallBoundary {
         stepsWithLostLocks.removeIf(other -> other == step);
     }
 
-    /** A failed statement may have taken locks, and PostgreSQL may answer no question after it. */
+    /** Treats a failed statement as a write: it may have taken locks, and PostgreSQL may reject a query to check. */
     @Override
     public void statementFailed() {
         wrote = true;
@@ -147,7 +150,7 @@ final class CallSeparation implements CallBoundary {
         return stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step);
     }
 
-    /** A statement that looks like a read may have written in a function, which only the database can tell. */
+    /** Repeats the lost-update check by asking the database, since an apparent read may write through a function. */
     void checkLostLocksAfterCall(Branch branch) throws SQLException {
         if (hasStatement && followsLostLocks() && writeProbe.call()) {
             throw branch.run.refuse(LOST_LOCKS);
@@ -170,8 +173,8 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Undoes all but the first steps. The branch keeps its snapshot even if a later step has begun it: a service in
-     * between may have turned that step's reads into a 404, on which the caller relies.
+     * Rolls back everything after the first {@code steps} steps. The branch keeps its snapshot even if a discarded step
+     * established it: an intermediate service may have turned that step's reads into a 404 that the caller relies on.
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);

@@ -26,20 +26,21 @@ import java.util.concurrent.ThreadLocalRandom;
 import java.util.stream.Stream;
 
 /**
- * Sends one request of a run until a service accepts it. A replica that does not have the hold answers "elsewhere" (H4),
- * and one without a free thread "busy" (H7). Neither has run the handler, so sending it again is safe.
+ * Resends a request until a replica of the service accepts it. A replica answers "elsewhere" if it is not the holder,
+ * which is called a <em>miss</em> (H4), or "busy" if it has no free thread (H7). In both cases the handler has not run,
+ * so resending is safe.
  */
 public final class Exchange<R> {
     private static final String RUN = "Concordat-Run";
     private static final int MAX_MISSES = 256;
     private static final int MISSES_BEFORE_PAUSES = 32;
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
-    /** After so many failures to connect in a row, the whole service counts as down. */
+    /** The number of consecutive connection failures after which the whole service is considered down. */
     private static final int MAX_CONNECT_FAILURES = 16;
-    /** A chain of causes can have a cycle. */
+    /** Limits the search through an exception's causes, which can form a cycle. */
     private static final int MAX_CAUSES = 10;
 
-    /** The response of the replica that has accepted the request. The source describes it for messages. */
+    /** The response from the replica that accepted the request. {@code source} describes it in error messages. */
     public record Answer<R>(Transport.Response<R> response, ResponseHeader header, String source) {
         /** Returns the failure of the run that the response reports, or null. */
         public Failure failure(Sender sender) {
@@ -87,7 +88,7 @@ public final class Exchange<R> {
     private int busyAnswers;
     private boolean newConnections;
 
-    /** The timeout is in milliseconds. */
+    /** Creates an exchange that gives up after {@code timeout} milliseconds. */
     public Exchange(Sender sender, Target target, Transport<R> transport, long timeout) {
         this.sender = sender;
         this.target = target;
@@ -97,10 +98,10 @@ public final class Exchange<R> {
     }
 
     /**
-     * Returns the first answer that is neither a miss nor busy.
+     * Returns the first answer that is neither "elsewhere" nor "busy".
      *
-     * @param tickets those to send if the run is holding
-     * @param end null for a call of the application
+     * @param tickets the tickets to send if the run uses holds
+     * @param end how to end the hold, or null for an application call
      */
     public Answer<R> send(Collection<Ticket> tickets, SignedHeader.End end) throws IOException, NotAccepted {
         while (true) {
@@ -160,7 +161,7 @@ public final class Exchange<R> {
     }
 
     private static boolean isConnectError(Throwable error) {
-        if (error instanceof SocketTimeoutException) { // Only its message tells it from a read timeout.
+        if (error instanceof SocketTimeoutException) { // Only the message distinguishes this from a read timeout.
             return String.valueOf(error.getMessage()).toLowerCase(Locale.ROOT).contains("connect timed out");
         }
         return error instanceof ConnectException
@@ -198,7 +199,7 @@ public final class Exchange<R> {
     private static ResponseHeader verify(SignedHeader sent, int status, Transport.Headers received) {
         List<String> values = received.values(ResponseHeader.HEADER);
 
-        // A refusal has no signature, because the service may lack the key. So nothing but its reason is read.
+        // A refusal is unsigned, because the service may not have the key. Trust nothing in it except the reason.
         if (status == 403 && values.size() == 1) {
             ResponseHeader unsigned = ResponseHeader.parse(values.get(0));
             if (unsigned.value().equals(ResponseHeader.REFUSED)) {
@@ -215,14 +216,17 @@ public final class Exchange<R> {
             return verified.get(0);
         }
 
-        // Of several lists of receipts, none can be trusted to be complete. A failure counts anyway.
+        // With multiple headers, no list of receipts can be trusted to be complete. A signed failure still counts.
         return verified.stream()
                 .filter(ResponseHeader::isFailure)
                 .max(Comparator.comparingInt(header -> Failure.Kind.parse(header.value()).rank))
                 .orElse(ResponseHeader.MISSING);
     }
 
-    /** Returns whether the service could not take part. Status 500 does not say that: many services decline with it. */
+    /**
+     * Returns whether the service was unable to take part. Status 500 is excluded, because many services use it for
+     * business errors.
+     */
     private static boolean isOutage(int status, ResponseHeader header) {
         boolean isUnreachable = status == 502 || status == 503 || status == 504;
         return isUnreachable || header.unavailable() || header.value().equals(ResponseHeader.REFUSED);
@@ -246,12 +250,12 @@ public final class Exchange<R> {
                     null));
         }
 
-        // A load balancer that works by connection sends a pooled connection to the same replica forever.
+        // A connection-level load balancer always routes a pooled connection to the same replica.
         missesInARow = replica.equals(lastMiss) ? missesInARow + 1 : 1;
         lastMiss = replica;
         newConnections |= missesInARow >= TRIES_BEFORE_NEW_CONNECTIONS;
 
-        // Senders that take turns at a round-robin balancer could otherwise keep missing in lockstep.
+        // Add jitter. Senders that alternate at a round-robin balancer could otherwise keep missing in lockstep.
         pause(misses >= MISSES_BEFORE_PAUSES ? ThreadLocalRandom.current().nextLong(3) : 0);
     }
 

@@ -8,7 +8,10 @@ import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.SQLException;
 
-/** A branch of a hold, as one call has it. The call ends by keeping or undoing its work, and the next one takes over. */
+/**
+ * One call's view of a held branch. When the call ends, its work is kept or rolled back, and the connection passes to a
+ * new instance for the next call.
+ */
 public final class HeldBranch {
     /** Adds a branch in a pool to the call's request. */
     public interface Opener {
@@ -35,7 +38,7 @@ public final class HeldBranch {
         return branch.locked(() -> branch.isUsable() && branch.own(calls::callHasWritten));
     }
 
-    /** Ends the work of a successful call. The arguments are those of {@link LocalBranch#endWork}. */
+    /** Ends a successful call and keeps its work. See {@link LocalBranch#endWork} for the parameters. */
     public void keepCall(boolean watched, boolean early) {
         branch.lockedRun(() -> {
             local.endWork(watched, early);
@@ -45,7 +48,7 @@ public final class HeldBranch {
         });
     }
 
-    /** Ends the work of a failed call, and undoes its writes. Its handler may have left a statement running. */
+    /** Ends a failed call and rolls back its writes, cancelling any statement that the handler left running. */
     public void undoCall() {
         branch.cancelStatement();
         branch.lockedRun(() -> {
@@ -64,7 +67,7 @@ public final class HeldBranch {
         });
     }
 
-    /** Undoes all but the first steps of the hold, before the next request begins its work. */
+    /** Rolls back everything after the hold's first {@code steps} steps, before the next request starts work. */
     void rewind(int steps) {
         branch.lockedRun(() -> {
             if (branch.dialect() != null) {
@@ -89,7 +92,7 @@ public final class HeldBranch {
         });
     }
 
-    /** Moves the connection to the hold's next call. What the last handler has kept can no longer reach it. */
+    /** Transfers the connection to the hold's next call, out of reach of objects that the previous handler retained. */
     HeldBranch handOver(RunState next, Opener opener) {
         return branch.locked(() -> {
             if (branch.dialect() == null) {

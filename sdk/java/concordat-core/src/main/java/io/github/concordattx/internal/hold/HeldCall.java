@@ -8,14 +8,17 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
 
-/** One call of a {@link Hold}: what the request that serves it has begun, and leaves to the hold when it ends. */
+/**
+ * One call in a {@link Hold}. It collects the branches, callbacks and downstream holds that the request leaves to the
+ * hold when it ends.
+ */
 public final class HeldCall {
     /**
-     * The callbacks that wait for the outcome of the call's work.
+     * Operations on the callbacks that are waiting for the outcome of the call's work.
      *
-     * @param take removes them, so that each runs at most once
-     * @param inherit adds those of an earlier call
-     * @param reportRollback tells callbacks that their work is rolled back, on another thread
+     * @param take removes and returns the callbacks, so that each runs at most once
+     * @param inherit adds the callbacks of an earlier call
+     * @param reportRollback notifies callbacks, on another thread, that their work was rolled back
      */
     public record Callbacks(
             Supplier<List<Consumer<Outcome>>> take,
@@ -37,7 +40,7 @@ public final class HeldCall {
         this.callbacks = callbacks;
     }
 
-    /** Returns null until a hold has let the call in. */
+    /** Returns the call's hold, or null until the call has been admitted to one. */
     public Hold hold() {
         return hold;
     }
@@ -51,7 +54,7 @@ public final class HeldCall {
         return add(new HeldBranch(hold, pool, opener));
     }
 
-    /** Takes over a branch of the call before, and returns it as this call has it. */
+    /** Takes over a branch from the previous call, and returns this call's view of it. */
     HeldBranch adopt(HeldBranch earlier) {
         return add(earlier.handOver(run, opener));
     }

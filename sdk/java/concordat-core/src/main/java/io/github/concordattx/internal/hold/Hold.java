@@ -12,28 +12,31 @@ import java.util.Set;
 import java.util.concurrent.Future;
 
 /**
- * The open branches of one run in one service, between its calls. Each call is a request of its own, which takes
- * over the connections and gives them back. So a handler's context and JDBC objects end with its call.
+ * Keeps one run's branches open in a service between calls. Each call is a separate request that borrows the hold's
+ * connections and returns them, so a handler's context and JDBC objects are valid only during its own call.
  *
- * <p>A service cannot know whether its response has arrived. So each call is a step with its own ticket,
- * and the next request's ticket says up to which step the work counts (H3).
+ * <p>A service cannot know whether its response reached the caller. Each call is therefore recorded as a <em>step</em>
+ * with its own ticket. The next request presents the last ticket that the caller received, and any later steps are
+ * rolled back (H3).
  */
 public final class Hold {
     private static final int MAX_STEPS = 256;
     private static final long CHECK_INTERVAL = 1000;
 
-    /** The call has the step's callbacks, and the holds that it began elsewhere. */
+    /** A completed call. {@code call} retains its callbacks and the holds that it began in other services. */
     private record Step(Ticket ticket, HeldCall call) {}
 
     final Holder owner;
     private final String run;
     private final long deadline;
 
-    // Guarded by this. No method has the monitor while it uses a connection.
+    // The following fields are guarded by this object's monitor, which is never held while using a connection.
     private final List<Step> steps = new ArrayList<>();
     private final Set<Ticket> issued = new HashSet<>();
     private List<HeldBranch> branches = List.of();
+    /** The call being served, or null between calls. */
     private HeldCall active;
+    /** Whether {@link #check} is pinging the connections. The next call must wait until it finishes. */
     private boolean checking;
     private boolean ended;
     private Future<?> nextCheck;
@@ -44,17 +47,17 @@ public final class Hold {
         deadline = Timers.now() + terms.timeout();
     }
 
-    /** Returns the time until the timeout of its first call, at least 1 ms. */
+    /** Returns the milliseconds left, at least 1, until the timeout set by the hold's first call. */
     public long timeLeft() {
         return Math.max(1, deadline - Timers.now());
     }
 
-    /** After its timeout a hold is lost, even if the timer has not dropped it yet. */
+    /** Returns whether this hold issued the ticket. An expired hold never matches, even before the timer drops it. */
     synchronized boolean answersTo(Terms terms, Ticket ticket) {
         return Timers.now() < deadline && run.equals(terms.name()) && issued.contains(ticket);
     }
 
-    /** Returns the number of steps, which is also the index of the one that is running. */
+    /** Returns the number of completed steps, which is also the index of the current step. */
     synchronized int stepCount() {
         return steps.size();
     }
@@ -66,7 +69,10 @@ public final class Hold {
         scheduleCheck();
     }
 
-    /** Gives a later request the branches as they were at its ticket's step. Throws if the request has a failure then. */
+    /**
+     * Hands the branches to a later call, after rolling them back to the step that its ticket names. Throws if the hold
+     * is lost or the run has failed.
+     */
     public void resume(HeldCall call, Ticket ticket) {
         List<HeldBranch> held;
         List<Step> forgotten;
@@ -112,14 +118,15 @@ public final class Hold {
         return Failure.lostHold("it has ended by a rollback, its timeout or a broken connection", null);
     }
 
-    /** Ends a call, and makes it a step. Returns its ticket, or null if there is nothing to hold. */
+    /** Ends a call and records it as a step. Returns the step's ticket, or null if there is nothing to hold. */
     public Ticket keep(HeldCall call) {
         List<HeldBranch> open =
                 call.branches().stream().filter(HeldBranch::park).toList();
 
         Ticket ticket = null;
         synchronized (this) {
-            // The drop may not have failed the request yet. A success without a ticket would commit without its work.
+            // A concurrent drop may not have failed this request yet. If the request succeeded without a ticket, the
+            // run would commit without its work.
             if (ended) {
                 call.run.checkTimeoutOf(deadline);
                 throw call.run.fail(lost());
@@ -155,7 +162,10 @@ public final class Hold {
         }
     }
 
-    /** Makes a request responsible for all steps. From now on a drop undoes nothing: after the prepare, only the log may. */
+    /**
+     * Transfers all steps to the request that will prepare them. From now on, dropping the hold does not undo them,
+     * because only the cluster's decision may end a prepared branch.
+     */
     public synchronized void passToPrepare(HeldCall call) {
         if (ended) {
             throw call.run.fail(lost());
@@ -169,15 +179,18 @@ public final class Hold {
         active = null;
     }
 
-    /** Rolls back whatever the hold still has, and frees its places. Any thread may call it, also repeatedly. */
+    /** Rolls back any remaining work and frees the hold's resources. This method is thread-safe and idempotent. */
     public void drop() {
         forget(rollBack());
         owner.remove(this);
     }
 
-    /** Serves end=drop. Its run may go on, so the answer has the protected reads of this hold and those behind it. */
+    /**
+     * Handles an end=drop request. The run may continue, so the response lists the protected reads of this hold and of
+     * its downstream holds.
+     */
     public ResponseHeader dropAndReportReads() {
-        // A call that is still running has the branches, and nothing asks them about their reads when it is cut off.
+        // If a call is still running, it is aborted without reporting its reads, so the list would be incomplete.
         boolean wasIdle;
         synchronized (this) {
             wasIdle = !ended && active == null;
@@ -255,7 +268,10 @@ public final class Hold {
         }
     }
 
-    /** An agent ends the session of a hold that its caller has lost. Only this check then returns its place to the pool. */
+    /**
+     * Drops the hold if it has expired or lost a connection. When a caller loses track of a hold, an agent kills its
+     * database session, and only this periodic check then frees its slot in the pool.
+     */
     private void check() {
         List<HeldBranch> idle;
         synchronized (this) {

@@ -16,11 +16,11 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Semaphore;
 import javax.sql.DataSource;
 
-/** The holds of one service in this process, and their limits on threads and connections (H7). */
+/** Tracks one service's holds in this process, and limits the threads and connections that they occupy (H7). */
 public final class Holder {
     private static final int LIMIT_OF_UNBOUNDED_POOL = 8;
 
-    /** Tells this process from the service's other replicas, and from another service with the same name. */
+    /** Distinguishes this holder from other replicas of the service, and from other services with the same name. */
     public final String id = Names.random(16);
     /** Null if the service has no name. */
     public final String name;
@@ -32,7 +32,7 @@ public final class Holder {
     private int requestsWithoutHold;
     private boolean stopping;
 
-    /** If maxHolds is null, it depends on the pool. */
+    /** Creates a holder. If {@code maxHolds} is null, each pool's limit is derived from its size. */
     public Holder(String name, Integer maxHolds, int threads) {
         this.name = name;
         this.maxHolds = maxHolds;
@@ -68,8 +68,9 @@ public final class Holder {
     }
 
     /**
-     * If all threads waited for a row that a hold has locked, the call that frees it could not enter. So each hold
-     * reserves a thread, and one more stays free for turning requests away.
+     * Returns whether another request can be admitted. If every thread were waiting for a row locked by a hold, the
+     * call that releases the lock could never run. Each hold therefore reserves a thread, and one more is kept free for
+     * rejecting requests.
      */
     private boolean hasFreeThread() {
         return open.size() + requestsWithoutHold + 1 < threads;
@@ -91,7 +92,7 @@ public final class Holder {
         notifyAll();
     }
 
-    /** Counts a request of a run that has no hold here. Returns false if the sender must try again. */
+    /** Admits a transactional request that has no hold here. Returns false if the sender must try again. */
     public synchronized boolean tryEnterWithoutHold() {
         boolean admitted = open.isEmpty() || hasFreeThread();
         if (admitted) {
@@ -104,7 +105,7 @@ public final class Holder {
         requestsWithoutHold--;
     }
 
-    /** Returns the places for held branches in a pool. They are fewer than its connections, for ordinary requests' sake. */
+    /** Returns the semaphore that limits a pool's held branches, so that ordinary requests still get connections. */
     Semaphore placesIn(DataSource pool, RunState run) {
         return places.computeIfAbsent(pool, unused -> {
             int size = KnownPools.size(pool);

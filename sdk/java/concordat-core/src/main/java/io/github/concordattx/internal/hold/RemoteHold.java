@@ -17,13 +17,13 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 
 /**
- * A hold in another service, as seen by the request whose call began it. That request must end it (H5), and does so
- * with the URL, credentials and client of the call, so that the end passes the same gateways.
+ * A hold in another service, as seen by the request whose call began it. That request is responsible for ending the
+ * hold (H5). It reuses the original call's URL, credentials and client, so that it goes through the same gateways.
  */
 public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     private static final long DROP_WAIT = 1000;
 
-    /** Exchanges the hold for receipts. If that fails, the request has a failure. */
+    /** Asks the service to prepare the hold and collects its receipts. Errors are recorded as failures of the run. */
     void prepare(Sender sender) {
         try {
             Exchange.Answer<?> answer =
@@ -65,7 +65,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
-    /** Rolls holds back, and ignores errors: the agents and the timeout end a hold that it misses. */
+    /** Rolls back holds on a best-effort basis. An unreachable hold is ended by the agents or by its timeout. */
     @SuppressWarnings("FutureReturnValueIgnored")
     public static void dropAll(Sender sender, List<RemoteHold> holds) {
         if (holds.isEmpty()) {
@@ -81,7 +81,10 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
                 .join();
     }
 
-    /** Without the answer, a later write could commit although it depends on a read that has lost its protection. */
+    /**
+     * Rolls back the hold and collects its protected reads. The run fails if the service does not confirm, because a
+     * later write could depend on a read that is no longer protected.
+     */
     public void dropAndLearnReads(Sender sender) {
         long timeout = sender.run.failure() == null ? sender.run.timeLeft() + 1 : DROP_WAIT;
         if (!drop(sender, timeout)) {
@@ -89,12 +92,12 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
-    /** Returns whether the holder has confirmed it. */
+    /** Asks the holder to roll back, and returns whether it confirmed the rollback. */
     private boolean drop(Sender sender, long timeout) {
         try {
             Exchange.Answer<?> answer = send(sender, List.of(ticket), SignedHeader.End.DROP, timeout);
 
-            // After a failure no write can follow, and these reads would only be mistaken for its cause.
+            // A failed run cannot write anymore, and recording the reads could make them look like the cause.
             if (sender.run.failure() == null) {
                 sender.run.receipts.addProtectedReads(answer.header().reads());
             }
@@ -111,7 +114,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         Target options = target.toEndOfHold();
         sender.trace.headers().forEach((name, value) -> options.headers().put(name, List.of(value)));
 
-        // Not every client can limit the time of a single request.
+        // Enforce the timeout here, because not every HTTP client supports per-request timeouts.
         Exchange<?> exchange = new Exchange<>(sender, options, transport, timeout);
         return Timers.within(timeout, () -> exchange.send(tickets, end));
     }

@@ -8,7 +8,9 @@ import io.github.concordattx.internal.wire.Ticket;
 import io.github.concordattx.internal.wire.Trace;
 import java.util.List;
 
-/** A request as the sender of others: it signs them, knows the run's tickets, and ends the holds that it has begun. */
+/**
+ * The outgoing side of a request. It signs calls, tracks the run's tickets, and ends the holds that its calls began.
+ */
 public final class Sender {
     final RunState run;
     public final Tickets tickets;
@@ -34,7 +36,7 @@ public final class Sender {
         return Signing.sign(method, run.terms.limit(run.timeLeft()), sent, end, keys.first());
     }
 
-    /** Exchanges the holds that the request has begun for receipts. If that fails, the run has a failure. */
+    /** Prepares the holds that this request began and collects their receipts. Errors fail the run. */
     public void prepareHolds() {
         for (RemoteHold begun : tickets.begun()) {
             if (run.failure() == null) {
@@ -42,7 +44,7 @@ public final class Sender {
             }
         }
 
-        // Services end the holds that they began. Only the caller can see that none was left out.
+        // Each service ends the holds that it began, so only the caller can verify that every hold was prepared.
         if (run.role == RunState.Role.CALLER) {
             tickets.latest().keySet().forEach(this::requireDone);
         }
@@ -63,7 +65,9 @@ public final class Sender {
         RemoteHold.dropAll(this, tickets.takeOpenHolds());
     }
 
-    /** Like {@link #dropHolds}, in a run that goes on. If their protected reads stay unknown, the request has a failure. */
+    /**
+     * Like {@link #dropHolds}, for a run that continues. Fails the run unless the holds report their protected reads.
+     */
     public void dropHoldsAndLearnReads() {
         tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));
     }

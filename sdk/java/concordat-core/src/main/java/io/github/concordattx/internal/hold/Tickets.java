@@ -16,7 +16,7 @@ import java.util.Set;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 
-/** What a request knows of its run's holds: the latest ticket of each service, and the holds that it must end. */
+/** A request's view of its run's holds: the latest ticket from each service, and the holds that it must end. */
 public final class Tickets {
     public final Holding holding;
 
@@ -32,7 +32,11 @@ public final class Tickets {
         followsHeldCalls = false;
     }
 
-    /** Starts a request of a service that holds. Its own ticket becomes busy, or a call-back would wait for itself. */
+    /**
+     * Starts with the tickets that a holding service received. The service's own ticket is replaced with "busy".
+     * Otherwise, a downstream call back to this service would deadlock, waiting for the hold that this request
+     * occupies.
+     */
     public Tickets(List<Ticket> received, String service) {
         holding = Holding.ON;
         followsHeldCalls = received.stream().anyMatch(Ticket::namesStep);
@@ -44,12 +48,14 @@ public final class Tickets {
         return holding == Holding.ON;
     }
 
-    /** Returns whether the run had holds before this request. A ticket does not tell whether they have written. */
+    /**
+     * Returns whether the run had holds before this request. Tickets do not reveal whether those holds have written.
+     */
     public boolean followsHeldCalls() {
         return followsHeldCalls;
     }
 
-    /** Queues the parallel calls of a holding run, because each needs the tickets of the one before (H2). */
+    /** Runs the calls of a holding run one at a time, because each needs the previous call's tickets (H2). */
     public <T> T inTurn(RunState run, Work<T, IOException> call) throws IOException {
         if (!areUsed()) {
             return call.call();
@@ -92,7 +98,7 @@ public final class Tickets {
         return List.copyOf(begun);
     }
 
-    /** Returns the holds that this request has begun and that are not prepared, and forgets them. */
+    /** Removes the holds that this request began, and returns the ones that are not yet prepared. */
     synchronized List<RemoteHold> takeOpenHolds() {
         List<RemoteHold> open =
                 begun.stream().filter(hold -> !isDone(hold.ticket().service())).toList();

@@ -5,32 +5,32 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.util.concurrent.Semaphore;
 
 /**
- * Follows the sessions of a branch that outlives its request, to keep that request's work apart from the others'. All
- * methods are called with the lock of the branch. By default they do nothing, as a branch of one request needs.
+ * Hooks that let a hold isolate the successive calls that share a branch. All methods are called with the branch's lock
+ * held. The default implementations do nothing, which suits a branch that serves a single request.
  */
 public interface CallBoundary {
     CallBoundary NONE = new CallBoundary() {};
 
-    /** Precedes the opening of a session, and fails the run if the connection's state would be wrong. */
+    /** Called before a session opens. Fails the run if the session would inherit the wrong connection state. */
     default void checkSession(Branch branch, Handle handle) {}
 
-    /** Returns the places of which the branch needs one before it takes a connection, or null. */
+    /** Returns the semaphore that the branch must acquire before taking a connection, or null if there is no limit. */
     default Semaphore places(Branch branch) {
         return null;
     }
 
-    /** Precedes each statement of the application, and the savepoint of its local transaction. */
+    /** Called before each application statement, and before its local transaction sets a savepoint. */
     default void beforeStatement(Branch branch, SqlText text) {}
 
     default void statementFailed() {}
 
-    /** Follows the rollback of a local transaction that has only locked rows. */
+    /** Called after the rollback of a local transaction that locked rows without changing them. */
     default void lockingReadRolledBack(Branch branch) {}
 
-    /** Notes a change of the session that only the pool knows how to reset. */
+    /** Records a session change that only the pool knows how to reset. */
     default void cannotRestoreSession() {}
 
-    /** Returns whether a call that has ended has changed the session. */
+    /** Returns whether any completed call changed the session. */
     default boolean hasChangedSession() {
         return false;
     }

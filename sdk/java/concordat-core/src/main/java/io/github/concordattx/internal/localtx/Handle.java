@@ -10,20 +10,22 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * What one connection of the application remembers. It may be older than a run or outlive it, as with JPA's open-in-view,
- * so it has a {@link Session} inside a run, and a connection of its own outside.
+ * The state behind one of the application's JDBC connections. The connection may be opened before a run and outlive it,
+ * as with JPA's open-in-view pattern. It uses a {@link Session} inside a run, and its own pooled connection outside.
  */
 public final class Handle {
     public final Pool pool;
-    /** The open statements of the session. A pool would close them with the connection. */
+    /** The session's open statements. Like a pool, the handle closes them when the connection is closed. */
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
-    /** The application has changed the schema or another setting, so no other physical connection can stand in. */
+    /**
+     * Whether the application changed the schema or another setting, which ties the handle to its physical connection.
+     */
     volatile boolean hasSettings;
-    /** A transaction that began outside a run is open. */
+    /** Whether a transaction that began outside a run is still open. */
     boolean inOwnTransaction;
 
-    // The flags that the application has set. They follow the handle into a run and out of it.
+    // The isolation, auto-commit and read-only flags that the application set apply both inside and outside runs.
     Isolation isolation = Isolation.DEFAULT;
     private Boolean autoCommit;
     private Boolean readOnly;
@@ -32,7 +34,7 @@ public final class Handle {
     private boolean ownLacksFlags;
     private volatile boolean closed;
 
-    /** If own is null, the handle takes a connection from the pool unless its branch has one. */
+    /** Creates a handle. If {@code own} is null, a connection is acquired when one is needed outside a run. */
     public Handle(Pool pool, Connection own) {
         this.pool = pool;
         this.own = own;
@@ -46,14 +48,14 @@ public final class Handle {
         return readOnly != null && readOnly;
     }
 
-    /** Gives the handle's own connection to a branch, so that a request does not need two. It may be null. */
+    /** Hands this handle's connection to a branch, so that the request needs only one. Returns null if it has none. */
     synchronized Connection lend() {
         Connection lent = own;
         own = null;
         return lent;
     }
 
-    /** Offers a connection to the handle, and returns whether the handle will close it. */
+    /** Offers a connection to the handle. Returns true if the handle takes ownership and will close it. */
     synchronized boolean take(Connection connection) {
         boolean wanted = !closed && own == null;
         if (wanted) {
@@ -88,7 +90,7 @@ public final class Handle {
         return own == connection;
     }
 
-    /** Like {@link #own}, but returns null instead of taking one. */
+    /** Like {@link #own}, but returns null instead of acquiring a connection. */
     public Connection ownIfAny() {
         return own;
     }
@@ -144,7 +146,7 @@ public final class Handle {
         ownLacksFlags = true;
     }
 
-    /** The session is null outside a run. */
+    /** Closes the handle with its statements, connection and session. Pass null for the session outside a run. */
     public void close(Session session) throws SQLException {
         closed = true;
         Connection connection = lend();

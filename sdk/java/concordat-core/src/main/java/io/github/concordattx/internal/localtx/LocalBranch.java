@@ -19,8 +19,9 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
 
 /**
- * A branch with the connections of the application that share it, and what they have in common: the turns of their
- * local transactions, and the settings of the one real session. The lock of the branch guards it.
+ * Shares one {@link Branch} among all the connections that a request opens on a pool. Each connection gets a
+ * {@link Session}. {@link Overlap} schedules their local transactions, and {@link Settings} keeps their session
+ * settings apart. This state is guarded by the branch's lock.
  */
 public final class LocalBranch {
     public final Branch branch;
@@ -37,7 +38,7 @@ public final class LocalBranch {
 
     private int savepoints;
 
-    /** Also creates the branch, which takes no connection before the first session opens. */
+    /** Creates the underlying branch too. No connection is acquired until the first session opens. */
     public LocalBranch(RunState run, BranchOptions options, Pool pool, CallBoundary calls, Supplier<Scope> scopes) {
         this.run = run;
         this.calls = calls;
@@ -48,9 +49,10 @@ public final class LocalBranch {
     }
 
     /**
-     * Opens a session. If the branch has no connection yet, it borrows that of the handle, or waits for one of the pool.
+     * Opens a session. If the branch is not connected yet, it borrows the handle's connection or acquires one from the
+     * pool.
      *
-     * @param poolWait for how many milliseconds
+     * @param poolWait how long to wait for a pooled connection, in milliseconds
      */
     public Session open(Handle handle, long poolWait) throws SQLException {
         return branch.use(() -> {
@@ -121,7 +123,9 @@ public final class LocalBranch {
         successor.overlap.continueAfter(overlap, callMayHaveWritten);
     }
 
-    /** A pool closes these when it gets its connection back. A result that is still streaming would block the next call. */
+    /**
+     * Closes open statements, as a pool would on return. A result that is still streaming would block the next call.
+     */
     public void closeStatements() {
         for (Statement statement : statements) {
             branch.ownRun(statement::close);
@@ -130,16 +134,16 @@ public final class LocalBranch {
     }
 
     /**
-     * Ends the request's local transactions, before the branch is prepared or held.
+     * Ends the request's local transactions before the branch is prepared or held.
      *
-     * @param watched whether the branch must be prepared even if it only read
-     * @param early whether the application is still at work
+     * @param watched whether the branch must be prepared even if it is read-only
+     * @param early whether the handler is still running, for example because it flushed its response
      */
     public void endWork(boolean watched, boolean early) {
         branch.lockedRun(() -> {
             if (branch.isUsable()) {
                 overlap.endOpenTransactions(early);
-                settings.verify(lender); // It gets the connection back.
+                settings.verify(lender); // The lender gets the connection back, and expects its own settings.
                 if (watched && !branch.hasBegun()) {
                     branch.begin(Isolation.DEFAULT, true);
                 }
@@ -147,17 +151,17 @@ public final class LocalBranch {
         });
     }
 
-    /** Calls {@link #endWork} and {@link Prepare#prepare}, and lets no statement come between them. */
+    /** Calls {@link #endWork} and {@link Prepare#prepare} under one lock, so no statement can run between them. */
     public Receipt endWorkAndPrepare(boolean watched, boolean early) {
         return branch.locked(() -> tryToEndWork(watched, early) ? Prepare.prepare(branch, watched) : null);
     }
 
-    /** Takes the place of {@link #endWorkAndPrepare} in the only branch of a run. */
+    /** Like {@link #endWorkAndPrepare}, but commits in one phase. This must be the run's only branch. */
     public OnePhase.Outcome endWorkAndCommit() {
         return branch.locked(() -> tryToEndWork(false, false) ? OnePhase.commit(branch) : OnePhase.Outcome.NO_COMMIT);
     }
 
-    /** If this returns false, the run has a failure, and the branch is rolled back. */
+    /** Calls {@link #endWork}. If that fails the run, this rolls back the branch and returns false. */
     private boolean tryToEndWork(boolean watched, boolean early) {
         try {
             endWork(watched, early);
@@ -172,8 +176,8 @@ public final class LocalBranch {
     /** Decides who gets the connection when the branch has ended. */
     private final class Heirs implements Branch.Users {
         /**
-         * Returns the session that keeps the connection, or null. A caller's connection that outlives its run, as with
-         * open-in-view, still needs the tenant that it has chosen, and resets it later.
+         * Returns the session that keeps the physical connection, or null. A caller's connection may outlive its run,
+         * as with open-in-view. It then still needs the tenant that it selected, and will reset that tenant later.
          */
         private Session heir(boolean finished) {
             boolean goesOn = finished && run.role != RunState.Role.SERVICE;
@@ -182,8 +186,8 @@ public final class LocalBranch {
 
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
-            // The end of a call restores settings only until the prepare, and a call that is undone may have had the
-            // reset.
+            // In a hold, any change makes the connection unsafe to reuse. Settings restored between calls stay restored
+            // only until the prepare, and the application's reset may have been in a call that was rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(heir(true));

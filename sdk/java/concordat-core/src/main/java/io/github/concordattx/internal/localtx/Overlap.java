@@ -50,7 +50,7 @@ final class Overlap {
 
     /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
-    /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
+    /** The writer that has already kept a statement waiting for the full lock timeout, or null. */
     private SavepointTransaction overdueWriter;
     /** In test mode, the part of the test's own transaction that is inside the run, or null. */
     private SavepointTransaction testTransaction;
@@ -70,7 +70,7 @@ final class Overlap {
         sharedReads.continueAfter(earlierCall.sharedReads, itMayHaveWritten);
     }
 
-    /** Stops sharing the last read's savepoint, because a setter of the driver may send a SET into it. */
+    /** Stops sharing the last read's savepoint, because a JDBC setter may execute a SET inside it. */
     void beforeSetter() {
         sharedReads.withdraw();
     }
@@ -88,7 +88,10 @@ final class Overlap {
         return transaction;
     }
 
-    /** Nobody commits the test's own transaction, so its work in the run counts when the function returns. */
+    /**
+     * Registers the test's own transaction. The test never commits it, so its work in the run is treated as committed
+     * when the function returns.
+     */
     void setTestTransaction(SavepointTransaction transaction) {
         testTransaction = transaction;
     }
@@ -102,7 +105,7 @@ final class Overlap {
         return current != null && current.isAborted();
     }
 
-    /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
+    /** Executes an application statement. {@code statement} is null for driver methods that do not use one. */
     <T> T execute(
             Session session,
             SavepointTransaction transaction,
@@ -137,7 +140,7 @@ final class Overlap {
             Statement statement,
             Work<T, SQLException> method)
             throws SQLException {
-        if (!transaction.isAborted()) { // Otherwise the database refuses all but ROLLBACK TO.
+        if (!transaction.isAborted()) { // An aborted transaction accepts only ROLLBACK TO.
             beforeStatement(session, text, method);
             if (transaction.isFirstWrite(text)) {
                 countWriter();
@@ -193,7 +196,7 @@ final class Overlap {
                 branch.ownRun(current::suspend);
                 current = null;
             } else if (current.thread.equals(Thread.currentThread())) {
-                return false; // It cannot end while its thread waits.
+                return false; // Waiting would deadlock, because the writer runs on this thread.
             } else if (current.equals(overdueWriter) && transaction.canRunBeside(next)) {
                 return false;
             } else {
@@ -209,14 +212,14 @@ final class Overlap {
         return true;
     }
 
-    /** Waits for the current transaction as for a lock. After the lock timeout, only a read can go on. */
+    /** Waits up to the lock timeout for the current transaction to end. After a timeout, only a read may proceed. */
     private void awaitWriter(boolean canRunBeside) throws SQLException {
         SavepointTransaction writer = current;
         long timeout = branch.run.connectionTimeout();
         try {
             long left = TimeUnit.MILLISECONDS.toNanos(timeout);
             while (writer.equals(current) && left > 0) {
-                // A failure of the run sends no signal.
+                // Poll, because a failure of the run does not signal the condition.
                 long pause = Math.min(left, FAILURE_CHECK_INTERVAL);
                 left -= pause - currentEnded.awaitNanos(pause);
                 branch.run.check();
@@ -236,7 +239,9 @@ final class Overlap {
         }
     }
 
-    /** Runs a read inside the savepoint of a writer. The database confirms that it is one: its text could lie. */
+    /**
+     * Runs a read inside a writer's savepoint. The SQL may hide a write, so the database must confirm there was none.
+     */
     private <T> T readBeside(
             Session session,
             SavepointTransaction reader,
@@ -267,7 +272,8 @@ final class Overlap {
             if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
                 throw forbid(twoWriters);
             }
-            reader.failedBeside |= dialect.abortsAtFailure(); // On its own connection, it could not commit a write now.
+            // On a separate connection, this error would have aborted the reader's transaction.
+            reader.failedBeside |= dialect.abortsAtFailure();
             endReadBeside();
             throw e;
         }
@@ -337,7 +343,7 @@ final class Overlap {
                 .toList();
     }
 
-    /** Sends nothing if the whole branch is lost anyway, so that it does not hide the first error. */
+    /** Rolls back a transaction. If the branch has already failed, no SQL is sent, to avoid masking the first error. */
     void rollback(SavepointTransaction transaction) {
         try {
             if (isCurrent(transaction)) {
@@ -364,7 +370,11 @@ final class Overlap {
         }
     }
 
-    /** Ends or refuses what is open at the prepare. If that is early, the application may still write or commit. */
+    /**
+     * Ends the transactions that are still open at the prepare, and fails the run if that would lose work.
+     *
+     * @param early whether the handler is still running, and so might yet write or commit
+     */
     void endOpenTransactions(boolean early) {
         if (isCurrent(testTransaction) && !testTransaction.isAborted()) {
             commit(testTransaction);

@@ -5,9 +5,9 @@ import io.github.concordattx.internal.localtx.SqlTokens.Token;
 import java.util.List;
 import java.util.Set;
 
-/** Recognizes the statements that only query, as defined by {@code sdk/testdata/plain-reads.json}. */
+/** Recognizes queries with no apparent side effects, as specified by {@code sdk/testdata/plain-reads.json}. */
 final class PlainReads {
-    /** The keywords and built-in functions that may precede a parenthesis. Any other function could have an effect. */
+    /** The keywords and built-in functions allowed before a parenthesis. Other functions may have side effects. */
     static final Set<String> WORDS = Set.of("""
             abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce
             concat count cube date_trunc decimal dense_rank distinct else escape except exists extract filter from
@@ -22,7 +22,7 @@ final class PlainReads {
 
     private PlainReads() {}
 
-    /** Returns whether a statement has the form of one. It must also have no {@code SqlText.Trait}. */
+    /** Returns whether a statement has the syntax of a plain read. To qualify, it must also have no traits. */
     static boolean matches(List<Token> statement) {
         int first = 0;
         while (syntax(statement, first).equals("(")) {

@@ -10,19 +10,19 @@ import java.util.ArrayList;
 import java.util.List;
 
 /**
- * A transaction of the application inside a branch, or a single statement in auto-commit mode. Its savepoints exist in
- * the database only while it has its {@link Overlap turn}.
+ * Emulates one local transaction, or one auto-commit statement, with savepoints in a branch. The savepoints exist in
+ * the database only while this is the <em>current</em> transaction; see {@link Overlap}.
  */
 final class SavepointTransaction {
     public enum Kind {
         STATEMENT,
-        /** Begun by turning auto-commit off. An ORM may hold changes of it that it has not sent yet. */
+        /** Started by turning auto-commit off. An ORM may be holding unflushed changes for it. */
         EXPLICIT,
-        /** Begun because auto-commit was off already. */
+        /** Started automatically, because auto-commit was already off. */
         IMPLICIT
     }
 
-    /** A savepoint of the application. A rollback to it keeps the earlier writes of its transaction. */
+    /** A savepoint set by the application. {@code earlierWrites} counts the writes that survive a rollback to it. */
     public record Mark(int id, String name, Scope scope, int earlierWrites) implements Savepoint {
         @Override
         public int getSavepointId() {
@@ -39,31 +39,31 @@ final class SavepointTransaction {
     final Scope scope;
     final List<Mark> marks = new ArrayList<>();
 
-    /** The thread of its last statement, or null before the first. */
+    /** The thread that executed the latest statement, or null before the first statement. */
     Thread thread;
 
     boolean readOnly;
-    /** Its statements have had a result that a later write may depend on. */
+    /** Whether a statement has returned a result on which a later write may depend. */
     boolean hasRead;
-    /** Another transaction has written since it read. */
+    /** Whether another transaction has committed a write since this one read. */
     boolean stale;
-    /** In PostgreSQL, its read beside a writer has failed. */
+    /** Whether a read failed inside another transaction's savepoint. Set only in PostgreSQL. */
     boolean failedBeside;
-    /** Another transaction may have read its uncommitted writes. */
+    /** Whether another transaction may have read this transaction's uncommitted writes. */
     boolean wasReadBeside;
 
     boolean hasUnknownSetting;
-    /** The number of its statements that may have changed rows, have succeeded, and are not rolled back. */
+    /** The number of successful statements that may have changed rows and have not been rolled back. */
     int keptWrites;
 
     private final LocalBranch local;
     private final Branch branch;
     private final SharedReads sharedReads;
-    /** The name of its outermost savepoint. */
+    /** The name of the savepoint that marks the start of this transaction. */
     private String start;
-    /** It is a single statement that may share its savepoint. */
+    /** Whether this is an auto-commit read that may share a savepoint; see {@link SharedReads}. */
     private boolean isPlainRead;
-    /** An earlier read has used its savepoint. */
+    /** Whether this read reuses an earlier read's savepoint. */
     private boolean sharesSavepoint;
 
     private boolean sentWrite;
@@ -74,7 +74,7 @@ final class SavepointTransaction {
     private boolean changedSettingsAfterMark;
     private boolean mayBeAborted;
     private boolean writesAreForbidden;
-    /** Null if nobody will need to ask the database. */
+    /** Asks the database whether this transaction has written. Null if the answer will not be needed. */
     private Work<Boolean, SQLException> writeProbe;
 
     private Runnable suspendedSettings = () -> {};
@@ -88,12 +88,12 @@ final class SavepointTransaction {
         start = "concordat_" + local.nextSavepoint();
     }
 
-    /** Elsewhere than in PostgreSQL, the database itself undoes a failed statement and nothing more. */
+    /** An auto-commit statement needs a savepoint only in PostgreSQL, where an error aborts the whole transaction. */
     private boolean needsSavepoint() {
         return kind != Kind.STATEMENT || branch.dialect().abortsAtFailure();
     }
 
-    /** Sets its savepoints, before its first statement or after it was suspended. */
+    /** Sets the transaction's savepoints, before its first statement or after a suspension. */
     void resume(SqlText next, boolean othersHaveRead) throws SQLException {
         Dialect dialect = branch.dialect();
         boolean followsDefault = !readOnly && dialect.readOnlyMayDiffer();
@@ -125,7 +125,7 @@ final class SavepointTransaction {
         }
     }
 
-    /** Releases its savepoints. That is safe only if a rollback would have nothing to undo. */
+    /** Releases the savepoints so that another transaction can run. This is safe only if there is nothing to undo. */
     void suspend() throws SQLException {
         suspendSettings();
         branch.dialect().releaseSavepoint(start);
@@ -133,7 +133,8 @@ final class SavepointTransaction {
 
     void suspendSettings() throws SQLException {
         if (kind == Kind.STATEMENT) {
-            branch.dialect().hideLocalSettings(); // It will not continue, but its settings are compared too.
+            // A single statement never resumes, but its settings must still be checked.
+            branch.dialect().hideLocalSettings();
         } else {
             suspendedSettings = branch.dialect().suspendLocalSettings();
         }
@@ -143,7 +144,10 @@ final class SavepointTransaction {
         suspendedSettings.run();
     }
 
-    /** A statement beside a writer is rolled back at once. Only its result and its known SET LOCAL can be kept. */
+    /**
+     * Returns whether a statement can run inside another transaction's savepoint. It is rolled back immediately there,
+     * so only its result and any SET LOCAL with a known name can be preserved.
+     */
     boolean canRunBeside(SqlText text) {
         boolean canKeepSettings = text.localSettings().isEmpty()
                 || (marks.isEmpty() && !text.localSettings().contains(SqlText.UNKNOWN));
@@ -157,18 +161,18 @@ final class SavepointTransaction {
         return changedSession || changedSettingsAfterMark || hasWritten();
     }
 
-    /** Ask this only during its turn. */
+    /** Returns whether the transaction has written. Call this only while the transaction is current. */
     boolean hasWritten() {
         written = written || (writeProbe != null && branch.own(writeProbe));
         return written;
     }
 
-    /** MariaDB and MySQL cannot make a part of a transaction read-only, so this is checked afterwards. */
+    /** Checks for writes after the fact, because MariaDB and MySQL cannot make part of a transaction read-only. */
     boolean violatesReadOnly() {
         return readOnly && !writesAreForbidden && branch.own(writeProbe);
     }
 
-    /** Returns whether this would be its first statement that looks like a write. */
+    /** Returns whether this would be the transaction's first statement that looks like a write. */
     boolean isFirstWrite(SqlText text) {
         return !sentWrite && text.has(SqlText.Trait.WRITE);
     }
@@ -190,11 +194,11 @@ final class SavepointTransaction {
     }
 
     void statementFailed() {
-        written = true; // It may have taken locks, and PostgreSQL answers no question now.
+        written = true; // The statement may have taken locks, and PostgreSQL would now reject a query to check.
         mayBeAborted = branch.dialect().abortsAtFailure();
     }
 
-    /** Asks the database, because an error that the driver found itself leaves the transaction intact. */
+    /** Asks the database whether the transaction is aborted. An error raised by the driver alone does not abort it. */
     boolean isAborted() {
         try {
             if (mayBeAborted) {
@@ -214,7 +218,7 @@ final class SavepointTransaction {
         return mark;
     }
 
-    /** Forgets the savepoints after one that was rolled back to, or a released one with those after it. */
+    /** Discards the savepoints set after {@code mark}. A release discards the mark too, while a rollback keeps it. */
     void endMark(Mark mark, boolean rolledBack) {
         marks.subList(marks.indexOf(mark) + (rolledBack ? 1 : 0), marks.size()).clear();
         if (rolledBack) {

@@ -1,7 +1,7 @@
 package io.github.concordattx.internal.localtx;
 
-/** The extent of a local transaction or savepoint, for what the application does outside the database meanwhile. */
+/** Tracks the calls, payloads and callbacks that the application adds during a local transaction or savepoint. */
 public interface Scope {
-    /** Reports that the application has rolled it back. A scope that commits needs no call. */
+    /** Reports that the application rolled the scope back. A commit does not need to be reported. */
     void rolledBack();
 }

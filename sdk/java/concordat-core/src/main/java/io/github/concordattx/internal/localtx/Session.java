@@ -18,9 +18,9 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
 
-/** What one connection of the application sees of a branch: it maps JDBC's methods to local transactions. */
+/** One application connection's view of a branch. It translates JDBC transaction methods into local transactions. */
 public final class Session {
-    /** What a pool may reset when the connection returns to it. */
+    /** The connection properties that a pool may reset when a connection is returned. */
     private enum Namespace {
         SCHEMA,
         CATALOG;
@@ -47,12 +47,12 @@ public final class Session {
     private final LocalBranch local;
     private final Branch branch;
     private final Overlap overlap;
-    /** Only to ask how the database behaves. Statements go through the branch, which may have lost its connection. */
+    /** Used only to look up database behavior. Send SQL through the branch, which may have released its connection. */
     private final Dialect dialect;
 
     private final Map<Namespace, Switch> switches = new HashMap<>();
     private volatile SavepointTransaction transaction;
-    /** The level that the application has found on the connection, or null if it has not asked. */
+    /** The default level that getTransactionIsolation reported to the application, or null if it was never called. */
     private Isolation foundIsolation;
 
     Session(LocalBranch local, Handle handle) {
@@ -81,12 +81,12 @@ public final class Session {
         return SqlTextScanner.scan(sql, dialect.syntax(), parameters);
     }
 
-    /** Calls a method of the driver that runs no statement. */
+    /** Calls a driver method that executes no statement. */
     public <T> T use(Work<T, SQLException> method) throws SQLException {
         return branch.use(method);
     }
 
-    /** Sets a property of the driver, which only the pool knows how to reset. */
+    /** Sets a driver property that only the pool knows how to reset. */
     public <T> T configure(Work<T, SQLException> setter) throws SQLException {
         return use(() -> {
             local.calls.cannotRestoreSession();
@@ -110,7 +110,7 @@ public final class Session {
         local.statements.remove(statement);
     }
 
-    /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
+    /** Executes an application statement. {@code statement} is null for driver methods that do not use one. */
     public <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             admit(text);
@@ -147,7 +147,7 @@ public final class Session {
         }
     }
 
-    /** Refuses what cannot work in a branch, and begins the branch. */
+    /** Rejects statements that cannot work inside a branch, and begins the branch if necessary. */
     private void admit(SqlText text) {
         if (text.has(Trait.CONTROL)) {
             throw run.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction;"
@@ -172,7 +172,7 @@ public final class Session {
         }
     }
 
-    /** Moves in a result, which may fetch rows after the statement's turn has ended. */
+    /** Moves a result set's cursor. This may fetch rows when the statement's transaction is no longer current. */
     public <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             try {
@@ -180,7 +180,7 @@ public final class Session {
             } catch (SQLException e) {
                 if (overlap.isCurrent(transaction)) {
                     transaction.statementFailed();
-                } else if (dialect.abortsAtFailure()) { // It may have aborted the work of others.
+                } else if (dialect.abortsAtFailure()) { // The error may have aborted another transaction's work.
                     run.failUnlessFailed("reading a result failed: " + e.getMessage(), e);
                 }
                 throw e;
@@ -188,18 +188,18 @@ public final class Session {
         });
     }
 
-    /** Precedes a change of the connection's auto-commit mode. */
+    /** Ends or begins a local transaction, just before the connection's auto-commit mode changes. */
     public void switchAutoCommit(boolean on) throws SQLException {
         if (on && inTransaction()) {
             commit();
         }
         branch.lockedRun(() -> {
-            rollback(false); // It has had no statement.
+            rollback(false); // Any transaction that is still open has executed no statement.
             transaction = on ? null : overlap.begin(Kind.EXPLICIT);
         });
     }
 
-    /** The next transaction begins at once, so that its rollback also covers the calls before its first statement. */
+    /** Begins the next transaction eagerly, so that its rollback also covers calls made before its first statement. */
     private void beginNext() {
         transaction = handle.autoCommit() ? null : overlap.begin(Kind.IMPLICIT);
     }
@@ -216,7 +216,10 @@ public final class Session {
         });
     }
 
-    /** PostgreSQL does that with a failed transaction, and its driver reports no error. The rest must not commit alone. */
+    /**
+     * Mimics PostgreSQL, which silently turns the commit of an aborted transaction into a rollback. If that discards
+     * writes, the rest of the run must not commit without them.
+     */
     private void rollbackInsteadOfCommit() {
         if (transaction.keptWrites > 0) {
             run.forbidSuccess("a local transaction has written, and has ignored a later error, so it was rolled back"
@@ -246,7 +249,8 @@ public final class Session {
 
     void close() throws SQLException {
         branch.lockedRun(() -> {
-            // With auto-commit off in the pool, closing a connection that has only read says nothing about its calls.
+            // If the pool disables auto-commit, every close is an implicit rollback. Unless the transaction was
+            // explicit or wrote, that does not mean that the application wants to undo its service calls.
             boolean isDeliberate = transaction != null
                     && (transaction.kind == Kind.EXPLICIT
                             || (overlap.isCurrent(transaction) && transaction.hasWritten()));
@@ -277,7 +281,7 @@ public final class Session {
 
     public void endSavepoint(Savepoint savepoint, boolean rollback) throws SQLException {
         if (run.failure() != null) {
-            return; // Everything is rolled back, and another error would hide the first.
+            return; // The whole run will roll back, and another error would mask the first.
         }
         use(() -> {
             if (!(savepoint instanceof Mark mark) || transaction == null || !transaction.marks.contains(mark)) {
@@ -310,12 +314,12 @@ public final class Session {
         return foundIsolation;
     }
 
-    /** The level takes effect with the next statement. */
+    /** Sets the isolation level, which takes effect with the next statement. */
     public void setIsolation(Isolation level) {
         handle.isolation = level == foundIsolation ? Isolation.DEFAULT : level;
     }
 
-    /** In PostgreSQL this is a query, whose answer depends on the settings of the transaction that has the turn. */
+    /** Returns the schema. In PostgreSQL, this is a query that must see this session's local transaction settings. */
     public String getSchema() throws SQLException {
         return !dialect.queriesSchema() || !branch.hasBegun()
                 ? use(connection::getSchema)
@@ -330,10 +334,13 @@ public final class Session {
         switchTo(Namespace.CATALOG, name);
     }
 
-    /** This runs inside the branch, so that a rollback cannot undo the switch back without undoing the switch. */
+    /**
+     * Switches the schema or catalog inside the branch. If the switch happened outside it, a rollback could undo the
+     * application's reset while leaving the switch in place.
+     */
     private void switchTo(Namespace namespace, String name) throws SQLException {
         if (run.failure() != null || run.hasEnded()) {
-            // This is the application's cleanup, and an error would keep it from closing the connection.
+            // The application is cleaning up. Throwing here could prevent it from closing the connection.
             branch.lockedRun(local.settings::touch);
             handle.hasSettings = true;
             return;
@@ -345,7 +352,7 @@ public final class Session {
         });
     }
 
-    /** The pool does not see this connection return, so its reset must happen here. */
+    /** Resets the schema and catalog on close. The pool cannot do so, because the branch keeps the connection. */
     private void switchBack() throws SQLException {
         for (Namespace namespace : Namespace.values()) {
             Switch last = switches.remove(namespace);

@@ -9,16 +9,18 @@ import java.util.Set;
 import java.util.stream.Stream;
 
 /**
- * Keeps the settings of a branch's sessions apart. To the application they are different connections, so a schema or
- * role that it sets on one must not apply to another that it holds at the same time. Each session therefore remembers
- * the values that others have changed, and runs a statement only if they are back.
+ * Prevents settings from leaking between the sessions of a branch. The application sees the sessions as separate
+ * connections, so a schema or role set on one must not affect another that is open at the same time.
+ *
+ * <p>For example, if session A changes search_path, session B remembers the previous value. B's next statement is
+ * allowed only if that value has been restored, and otherwise fails the run.
  */
 final class Settings {
     /**
-     * Settings by name. A null value cannot be read, and so never counts as restored.
+     * One session's view of the settings, by name. A null value could not be read, and never counts as restored.
      *
-     * @param changed what this session has changed, with the values from before
-     * @param expected what others have changed, with the values that this session expects
+     * @param changed the original values of the settings that this session changed
+     * @param expected the values that this session expects for settings that other sessions changed
      */
     private record View(Map<String, String> changed, Map<String, String> expected) {}
 
@@ -41,7 +43,8 @@ final class Settings {
 
     void close(Session session) {
         View view = open.remove(session);
-        touched |= view != null && !view.changed.isEmpty(); // Its reset may have been refused.
+        // The session's attempt to reset its settings may have been refused.
+        touched |= view != null && !view.changed.isEmpty();
     }
 
     void beforeStatement(Session session, SqlText text) {
@@ -67,7 +70,7 @@ final class Settings {
         }
     }
 
-    /** Fails the run unless the connection has the settings that a session expects. A closed one expects nothing. */
+    /** Fails the run unless the connection's settings are those that the session expects. Ignores closed sessions. */
     void verify(Session session) {
         View view = open.get(session);
         if (view == null) {
@@ -87,7 +90,7 @@ final class Settings {
         return branch.own(() -> branch.dialect().setting(name));
     }
 
-    /** Notes a change that was not carried out. */
+    /** Records that a requested change was skipped, so the settings may not be what the application intended. */
     void touch() {
         touched = true;
     }
@@ -96,7 +99,7 @@ final class Settings {
         return touched;
     }
 
-    /** Returns the only open session that has changed settings, if no other has changed any since; or else null. */
+    /** Returns the only open session that changed settings, or null if there is none or another changed some since. */
     Session soleOwner() {
         List<Session> owners = owners().toList();
         return owners.size() == 1 && open.get(owners.get(0)).expected.isEmpty() ? owners.get(0) : null;

@@ -5,13 +5,14 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.sql.SQLException;
 
 /**
- * Lets consecutive plain reads outside a local transaction share one savepoint, which saves a round trip for each.
+ * Lets consecutive plain reads in auto-commit mode share one savepoint, which saves a round trip per read.
  *
- * <p>If one of them fails, the rollback also undoes the others. That is harmless unless one has written, as through a
- * view. The database can tell that cheaply only for the whole branch, so sharing ends with the branch's first write.
+ * <p>If one read fails, rolling back to the savepoint also undoes the others. That is harmless unless one of them had a
+ * hidden write, for example through a view. The database can cheaply detect writes only for the branch as a whole, so
+ * sharing stops once the branch has written.
  */
 final class SharedReads {
-    /** What is known about the branch, over all calls of a hold. */
+    /** Whether the branch has written, across all calls of a hold. */
     private enum State {
         HAS_NOT_WRITTEN,
         UNKNOWN,
@@ -20,14 +21,17 @@ final class SharedReads {
 
     private final Branch branch;
     private State state = State.HAS_NOT_WRITTEN;
-    /** The savepoint of the last statement, if that was a successful plain read of this call; or else null. */
+    /** The previous statement's savepoint if it was a successful plain read in this call, and otherwise null. */
     private String savepoint;
 
     SharedReads(Branch branch) {
         this.branch = branch;
     }
 
-    /** The write of an earlier call's view, even if it was rolled back, must not be blamed on the reads of this call. */
+    /**
+     * Carries the state over from a hold's previous call. A hidden write in that call, even one that was rolled back,
+     * must not be attributed to this call's reads.
+     */
     void continueAfter(SharedReads earlierCall, boolean itMayHaveWritten) {
         state = earlierCall.state;
         if (itMayHaveWritten) {
@@ -36,8 +40,8 @@ final class SharedReads {
     }
 
     /**
-     * Precedes each statement of the application. A read in a local transaction may write through a view too. That is the
-     * remedy which {@link #checkRollback} names, so it must not be blamed on the reads that follow.
+     * Called before each application statement. A read inside a local transaction may also write through a view; in
+     * fact, {@link #checkRollback} recommends moving such reads there. Its write must not be attributed to later reads.
      */
     void beforeStatement(SqlText text, boolean inLocalTransaction) {
         if (text.has(SqlText.Trait.WRITE)) {
@@ -47,19 +51,19 @@ final class SharedReads {
         }
     }
 
-    /** Follows a statement that has failed, or whose text does not tell what it does. */
+    /** Records a statement that failed, or whose effects cannot be determined from its SQL. */
     void mayHaveWritten() {
         if (state == State.HAS_NOT_WRITTEN) {
             state = State.UNKNOWN;
         }
     }
 
-    /** Follows a successful plain read, whose savepoint is about to be released. */
+    /** Offers a successful plain read's savepoint, which is about to be released, to the next read. */
     void offer(String itsSavepoint) {
         savepoint = itsSavepoint;
     }
 
-    /** Makes the next read take a savepoint of its own, because the open one has something that must not be undone. */
+    /** Makes the next read use a new savepoint, because the open one now covers a change that must not be undone. */
     void withdraw() {
         savepoint = null;
     }
@@ -82,7 +86,7 @@ final class SharedReads {
         return offered;
     }
 
-    /** Follows the rollback to a savepoint that an earlier read has used. Fails the run if that has undone a write. */
+    /** Called after rolling back to a shared savepoint. Fails the run if the rollback undid a write. */
     void checkRollback() {
         branch.ownRun(this::ask);
         if (state == State.HAS_WRITTEN) {

@@ -4,18 +4,19 @@ import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.SqlText;
 
 /**
- * Guards the state of a database session that savepoints do not separate: its snapshot, its session locks, and settings
- * whose names are unknown. On connections of their own, local transactions would not share these. This class remembers
- * who has used each first, and checks any other user. All methods need the lock of the branch.
+ * Guards the session state that savepoints cannot isolate: the snapshot, session locks, and settings with unknown
+ * names. Local transactions on separate connections would not share this state. This class records the first user of
+ * each kind of state, and fails the run if sharing it could change the result for another user. All methods require the
+ * branch's lock.
  */
 final class SharedState {
     private final Branch branch;
 
-    /** The transaction whose statement may have fixed the snapshot of the branch, or null. */
+    /** The transaction that may have established the branch's snapshot, or null. */
     private SavepointTransaction snapshotOwner;
     /** The open session that has taken a session lock, or null. */
     private Session lockOwner;
-    /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
+    /** The transaction that executed a SET LOCAL that cannot be reverted, or null. */
     private SavepointTransaction settingOwner;
 
     SharedState(Branch branch) {
@@ -27,7 +28,10 @@ final class SharedState {
         snapshotOwner = earlierCall.snapshotOwner;
     }
 
-    /** A plain read or a procedure may fix the snapshot. A later transaction would expect one of its own. */
+    /**
+     * Tracks which transaction established the snapshot, through a nonlocking read or a procedure call, and checks
+     * later transactions, which would expect a fresh snapshot.
+     */
     void checkSnapshot(SavepointTransaction transaction, SqlText text) {
         boolean writes = text.has(SqlText.Trait.WRITE);
         if (!writes && !text.has(SqlText.Form.QUERY)) {
@@ -42,7 +46,10 @@ final class SharedState {
         }
     }
 
-    /** A database session gets a lock that it has already, so one connection would not wait for the other. */
+    /**
+     * Allows only one connection to take session locks. The locks are reentrant, so two connections that share a
+     * database session would not block each other.
+     */
     void takesSessionLock(Session session) {
         if (lockOwner != null && !lockOwner.equals(session)) {
             throw branch.run.refuse(Overlap.describe("both take session locks, which would not exclude each other"));
@@ -56,7 +63,7 @@ final class SharedState {
         }
     }
 
-    /** Refuses a statement that would inherit a setting of another transaction. */
+    /** Rejects a statement that would inherit another transaction's setting. */
     void checkSettings(SavepointTransaction transaction) {
         if (settingOwner != null && !settingOwner.equals(transaction)) {
             throw branch.run.refuse(

@@ -18,7 +18,10 @@ import java.util.Map;
 import java.util.Set;
 import java.util.regex.Pattern;
 
-/** Finds what the text of a statement reveals, as defined by {@code sdk/testdata/statements.json}. */
+/**
+ * Scans SQL to find what it may do, such as write, take locks or change settings. The expected results are specified by
+ * {@code sdk/testdata/statements.json}.
+ */
 public final class SqlTextScanner {
     private static final Pattern SETTING = Pattern.compile("[a-z0-9_.$]+");
     private static final Pattern SESSION_LOCK = Pattern.compile("pg_(try_)?advisory_lock(_shared)?");
@@ -39,12 +42,14 @@ public final class SqlTextScanner {
         mysql = syntax == Syntax.MYSQL;
     }
 
-    /** The parameters are the values of placeholders that may name a setting or its scope, by their index. */
+    /**
+     * Scans an SQL string. {@code parameters} holds the bound values, by index, that may name a setting or its scope.
+     */
     static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters) {
         return new SqlTextScanner(syntax).examine(sql, parameters);
     }
 
-    /** Returns whether a text calls set_config for the session. It needs no connection, and scans only a suspicious text. */
+    /** Returns whether the SQL calls set_config with session scope. SQL that never mentions it is not scanned. */
     public static boolean callsSetConfigForSession(String sql) {
         boolean isSuspicious = sql.contains("set_config") || sql.contains("SET_CONFIG");
         return isSuspicious && scan(sql, Syntax.POSTGRES, Map.of()).has(Trait.SESSION);
@@ -58,12 +63,13 @@ public final class SqlTextScanner {
             examineCommand();
         }
 
-        // Such a setting would have to return to a value that exists only in the middle of the text.
+        // If one string changes a setting both locally and for the session, the value to restore exists only between
+        // its statements, where the library cannot read it.
         if (!Collections.disjoint(localSettings, sessionSettings)) {
             localSettings.add(SqlText.UNKNOWN);
         }
 
-        // The library keeps a lock only between texts.
+        // The library can retain a lock only between executions, not if one string both takes and releases it.
         addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
         return new SqlText(traits, forms, localSettings, sessionSettings, savepoints);
     }
@@ -105,7 +111,7 @@ public final class SqlTextScanner {
 
     private void examineCommand() {
         int first = 0;
-        while (first < tokens.size() && token(first).kind() == Kind.SYMBOL) { // parentheses and JDBC's escapes
+        while (first < tokens.size() && token(first).kind() == Kind.SYMBOL) { // Skip parentheses and JDBC escapes.
             first++;
         }
 
@@ -151,7 +157,7 @@ public final class SqlTextScanner {
         savepoints.add(new SavepointCommand(verb, quote + name.text().replace(quote, quote + quote) + quote));
     }
 
-    /** Finds what may stand anywhere in a statement. */
+    /** Looks for keywords and function calls that can appear anywhere in a statement. */
     private void examineWords() {
         for (int i = 0; i < tokens.size(); i++) {
             switch (token(i).syntax()) {
@@ -205,7 +211,7 @@ public final class SqlTextScanner {
         }
     }
 
-    /** Returns the arguments of a call in lower case, with UNKNOWN for each that is computed. */
+    /** Returns a function call's arguments in lower case, with UNKNOWN in place of any that are not constant. */
     private List<String> constantArguments(int first) {
         List<String> arguments = new ArrayList<>();
         int start = first;
@@ -261,7 +267,7 @@ public final class SqlTextScanner {
         };
     }
 
-    /** The body of PostgreSQL's DO is a literal, but it runs at once. */
+    /** Scans the body of a PostgreSQL DO block, which is written as a string literal but executes immediately. */
     private void examineBlock() {
         traits.add(Trait.WRITE);
         List<Token> bodies = tokens.stream()

@@ -7,7 +7,9 @@ import java.util.Map;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Splits SQL into tokens, by the rules of its database, so that no literal or comment is taken for a keyword. */
+/**
+ * Tokenizes SQL by the database's lexical rules, so that text in literals and comments is not mistaken for keywords.
+ */
 final class SqlTokens {
     private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$(?:[\\p{L}_][\\p{L}\\p{N}_]*)?\\$");
     private static final Pattern EXECUTABLE_COMMENT = Pattern.compile("/\\*M?![0-9]*");
@@ -19,7 +21,7 @@ final class SqlTokens {
         SYMBOL
     }
 
-    /** The text has no quotes. That of a word is in lower case. */
+    /** A token. Its text excludes any quotes, and unquoted words are converted to lower case. */
     public record Token(Kind kind, String text) {
         static final Token NONE = new Token(Kind.SYMBOL, "");
 
@@ -47,7 +49,7 @@ final class SqlTokens {
         this.parameters = parameters;
     }
 
-    /** A placeholder becomes a literal if its value is among the parameters, which count from 1. */
+    /** Tokenizes the SQL. A placeholder becomes a literal if {@code parameters} has a value for its 1-based index. */
     static List<Token> of(String sql, boolean mysql, Map<Integer, String> parameters) {
         SqlTokens scanner = new SqlTokens(sql, mysql, parameters);
         while (scanner.position < sql.length()) {
@@ -132,7 +134,7 @@ final class SqlTokens {
     }
 
     private void symbol() {
-        // In JDBC, ?? stands for PostgreSQL's operator ?.
+        // In JDBC, ?? is the escape for PostgreSQL's ? operator.
         String symbol = sql.substring(position, position + (at("??") || at("::") || at(":=") ? 2 : 1));
         position += symbol.length();
         String value = symbol.equals("?") ? parameters.get(++placeholders) : null;

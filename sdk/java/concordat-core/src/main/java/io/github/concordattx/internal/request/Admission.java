@@ -28,14 +28,14 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
-/** Decides what becomes of each request to a service: it is refused, served without a transaction, or joins one. */
+/** Decides whether an incoming request is refused, is served without a transaction, or joins its caller's. */
 public final class Admission {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Service");
 
     /** Whether this process has wrapped any data source or HTTP client. */
     public static final AtomicBoolean HAS_WRAPPED = new AtomicBoolean();
 
-    /** Finds the segments "." and "..", also escaped or with parameters, as in "..;x". Only some routers resolve them. */
+    /** Matches "." and ".." path segments, including escaped forms and "..;x". Only some routers resolve them. */
     private static final Pattern DOT_SEGMENT = Pattern.compile("(?i)(/|%2f)(\\.|%2e){1,2}($|/|%2f|;|%3b)");
 
     private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
@@ -44,7 +44,7 @@ public final class Admission {
     private final Tracing tracing;
     private final Holder holder;
     private final boolean testMode;
-    /** The methods and patterns of the routes for which a warning was logged, each with that warning. */
+    /** The warnings already logged, keyed by HTTP method, route pattern and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
     public Admission(Keys keys, Tracing tracing, Holder holder, boolean testMode) {
@@ -54,7 +54,7 @@ public final class Admission {
         this.testMode = testMode;
     }
 
-    /** The library has answered a request itself, and the handler must not run. */
+    /** Signals that the library has produced the response itself, so the handler must not run. */
     @SuppressWarnings("serial")
     public static final class Answered extends Exception {
         public final transient ServiceReply response;
@@ -123,15 +123,15 @@ public final class Admission {
                     .prepareHold());
         }
 
-        // The protected reads of a hold that has ended already are unknown, so its run must not go on.
+        // If the hold has already ended, its protected reads are unknown, so the run must not continue.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
     /**
-     * Refuses a serializable run unless the route can join it. Raising its level instead could break a handler that is
-     * correct at READ COMMITTED, because the service's ordinary requests would keep theirs.
+     * Refuses a serializable run unless the route declares that level. Raising the level automatically could break a
+     * handler that is correct at READ COMMITTED, because the service's ordinary requests would stay at the lower level.
      */
     private static void checkSerializable(Route route, String method, String path) throws Answered {
         if (route.independent()) {
@@ -146,7 +146,10 @@ public final class Admission {
         }
     }
 
-    /** If an adapter further out has joined this request and hidden its header, the handler would commit alone. */
+    /**
+     * Detects an adapter that is installed twice. The outer one hides the header, so the inner one would run the
+     * handler as outside work and let it commit on its own.
+     */
     private static void checkNotNested() throws Answered {
         Request outer = openRequest(RunState.Role.SERVICE);
         if (outer != null) {
@@ -156,7 +159,7 @@ public final class Admission {
         }
     }
 
-    /** Returns the request that this thread works for, or null unless it has this role and has not ended. */
+    /** Returns this thread's request if it has the given role and is still open, and otherwise null. */
     private static Request openRequest(RunState.Role role) {
         Context context = Context.current();
         Request request = context == null ? null : context.request();
@@ -240,7 +243,7 @@ public final class Admission {
     }
 
     private Incoming resumeHold(Arrival arrival) throws Answered {
-        // A new branch in place of a lost one would let the run commit without the work of the earlier calls.
+        // Never replace a lost hold with a new one, or the run could commit without the earlier calls' work.
         Hold hold = findHold(arrival.header).orElseThrow(() -> fail(arrival.header, Hold.lost()));
 
         Incoming incoming = acceptInto(hold, arrival);
@@ -292,7 +295,10 @@ public final class Admission {
         }
     }
 
-    /** The handler may have used a pool that is not wrapped. But it may also be correct, as when a cache had the answer. */
+    /**
+     * Handles a request that succeeded without a wrapped pool or a call. The handler may have written through an
+     * unwrapped pool, but may also have had nothing to do, for example after a cache hit.
+     */
     private void noteNoWork(Arrival arrival, Request request) {
         if (!arrival.expectsWork()) {
             return;
@@ -336,6 +342,6 @@ public final class Admission {
     public void stop() {
         holder.dropAll();
         OutcomeWatcher.awaitAll();
-        holder.setStopping(false); // The server may start again, as after a checkpoint of the JVM.
+        holder.setStopping(false); // The server may start again, for example after a JVM checkpoint.
     }
 }

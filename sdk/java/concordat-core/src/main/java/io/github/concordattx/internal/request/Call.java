@@ -22,7 +22,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.atomic.AtomicBoolean;
 
-/** One call of a request to a service. It follows redirects, and collects the receipts and tickets of the responses. */
+/** An outgoing call to a service. It follows redirects, and collects the receipts and tickets from all responses. */
 public final class Call {
     private static final int MAX_REDIRECTS = 5;
 
@@ -31,13 +31,14 @@ public final class Call {
     private final Map<String, String> traceHeaders;
     private final AtomicBoolean closed = new AtomicBoolean();
 
-    // What the responses have returned so far. It counts only when the whole call has ended.
+    // The results collected so far. They are added to the request only when the whole call has ended.
     private final List<Receipt> receipts = new ArrayList<>();
     private final Map<String, Ticket> tickets = new LinkedHashMap<>();
     private final List<RemoteHold> begun = new ArrayList<>();
     private boolean wrote;
 
-    // Guarded by the request. An asynchronous client may report the error before the call has ended.
+    // Whether the call's writes will commit with the run. This field and {@code bodyError} are guarded by the run's
+    // monitor, because an asynchronous client may report a body error before the call ends.
     private boolean writesCount;
     private Throwable bodyError;
 
@@ -106,7 +107,7 @@ public final class Call {
             throw new IOException("the call has been cancelled");
         }
 
-        // After a redirect, an older ticket would undo the work of the request that was redirected.
+        // After a redirect, send the newest tickets. An older ticket would roll back the redirecting request's work.
         Map<String, Ticket> known = request.sender.tickets.latest();
         known.putAll(tickets);
 
@@ -131,7 +132,8 @@ public final class Call {
             logged.end();
         }
 
-        // A service lists its own ticket first. If that is new, this call has begun the hold, and must end it.
+        // A service lists its own ticket first. If that service is new to the run, this call began its hold, and this
+        // request must end it.
         List<Ticket> returned = answer.header().tickets();
         if (request.sender.tickets.areUsed()
                 && !returned.isEmpty()
@@ -162,7 +164,7 @@ public final class Call {
             return;
         }
 
-        // Tickets that this request would never exchange for receipts stand for work that would be lost.
+        // Reject tickets that this request would never exchange for receipts, because their work would be lost.
         boolean ticketsAreUsable =
                 header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
         if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {
@@ -183,7 +185,7 @@ public final class Call {
         request.checkProtectedReads(receipts);
     }
 
-    /** The request's other calls often show the cause of a second call, which the service cannot see. */
+    /** Refines the advice for a second-call failure using this request's other calls, which the service cannot see. */
     private Failure withBestAdvice(Failure failure, CallLog.Entry logged, String source) {
         if (failure.kind() != Failure.Kind.SECOND_CALL) {
             return failure;
@@ -206,8 +208,9 @@ public final class Call {
     }
 
     /**
-     * The application takes a failed call as not done, so none of its writes may commit, even one before a redirect. Its
-     * reads stay held: in "GET gives 404, so POST", the POST depends on them.
+     * Adds the call's results to the request, or discards them. The application assumes that a failed call had no
+     * effect, so none of its writes may commit, even those made before a redirect. A failed call that only read keeps
+     * its hold: if a GET returns 404 and the application then sends a POST, the POST depends on that read.
      */
     private void end(boolean succeeded) {
         boolean isAwaited;
@@ -262,7 +265,10 @@ public final class Call {
         }
     }
 
-    /** The request that ends a hold passes the application's client, whose adapter must not take it for another call. */
+    /**
+     * Sends the request that ends a hold as outside work. It goes through the application's client, whose adapter would
+     * otherwise treat it as a new call.
+     */
     private record LocalTransport<R>(Transport<R> client) implements Transport<R> {
         @Override
         public Transport.Response<R> send(Message message) throws IOException {

@@ -7,12 +7,12 @@ import io.github.concordattx.internal.wire.RunState;
 import java.util.Map;
 
 /**
- * What a thread works for. A thread outside any run has no context.
+ * Associates a thread with the request that it is working for. Other threads have no context.
  *
- * @param request null for outside work
- * @param joined false in a task that the request has handed to an executor without propagating itself
- * @param parents the threads that have propagated the request to this one, each with the
- *     position in its {@link Effects} at which they did
+ * @param request the request, or null for outside work
+ * @param joined false for a task that was handed to an executor without {@code Concordat.propagate}
+ * @param parents the threads that propagated the request to this thread, each mapped to the position in the request's
+ *     {@link Effects} history at which it did so
  */
 public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
     public static final Context OUTSIDE = new Context(null, false, Map.of());
@@ -22,7 +22,7 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         return new Context(request, true, Map.of());
     }
 
-    /** Returns the context of a task that this thread hands to another, which may be null. */
+    /** Returns the context for a task that this thread hands to another thread, or null if this thread has none. */
     public static Context forTask(boolean takesPart) {
         Context context = CURRENT.get();
         if (context == null || context.request == null) {

@@ -10,27 +10,28 @@ import java.util.Map;
 import java.util.function.Consumer;
 
 /**
- * What a request has done outside its own databases: calls, payloads and callbacks. The rollback of a local transaction
- * cannot undo these, so each remembers when and for which threads it was made.
+ * Records what a request does outside its own databases: calls, payloads and callbacks. Rolling back a local
+ * transaction cannot undo these effects. Each effect therefore records its thread and its position in the history, so
+ * that a rollback can identify the effects that it should have covered.
  */
 public final class Effects {
     /** One call, payload, callback, or task for another thread. */
     static final class Effect {
-        /** The threads that have led to it, each with the position at which it did. */
+        /** The thread that caused the effect and its parent threads, each with its position in the history. */
         final Map<Thread, Integer> origins = new HashMap<>(Context.current().parents());
 
         private boolean commitsSomething;
         private volatile boolean rolledBack;
     }
 
-    /** What a callback waits for. Only COMPLETION ignores the local transactions around it. */
+    /** The event that a callback waits for. Only COMPLETION is unaffected by enclosing local transactions. */
     public enum Trigger {
         COMMIT,
         ROLLBACK,
         COMPLETION
     }
 
-    /** The origin is null for COMPLETION. */
+    /** A registered callback. Its origin is null if the trigger is COMPLETION. */
     private record Callback(Consumer<Outcome> code, Trigger trigger, Effect origin) {
         boolean isUndone() {
             return origin != null && origin.rolledBack;
@@ -40,7 +41,7 @@ public final class Effects {
             return trigger != Trigger.COMMIT || !isUndone();
         }
 
-        /** What a local transaction has rolled back stays so after a commit. */
+        /** Reports ABORT instead of COMMIT if the enclosing local transaction was rolled back. */
         Consumer<Outcome> withLocalOutcome() {
             return isUndone() ? outcome -> code.accept(outcome == Outcome.COMMIT ? Outcome.ABORT : outcome) : code;
         }
@@ -57,7 +58,7 @@ public final class Effects {
         return effect;
     }
 
-    /** A call may have written without receipts, in a hold. */
+    /** Records whether a call wrote. Receipts alone do not show this, because a held call returns none. */
     synchronized void addCall(Effect call, boolean wrote) {
         call.commitsSomething = wrote;
     }
@@ -80,7 +81,9 @@ public final class Effects {
         return () -> rollBack(start, thread);
     }
 
-    /** Notes that the application has rolled back what a thread has done or started since a position. */
+    /**
+     * Marks as rolled back every effect that the thread caused, directly or through tasks, since the given position.
+     */
     private synchronized void rollBack(int position, Thread thread) {
         for (Effect effect : history.subList(position, history.size())) {
             if (effect.origins.getOrDefault(thread, -1) >= position) {
@@ -101,7 +104,7 @@ public final class Effects {
         return callbacks.stream().anyMatch(Callback::isWanted);
     }
 
-    /** Includes those that a local rollback has undone. */
+    /** Counts all callbacks, including those whose local transaction was rolled back. */
     synchronized int countCallbacks() {
         return callbacks.size();
     }
@@ -110,7 +113,7 @@ public final class Effects {
         return new LinkedHashMap<>(payloads);
     }
 
-    /** Removes the callbacks, so that each runs at most once. */
+    /** Removes and returns the callbacks, so that each runs at most once. */
     synchronized List<Consumer<Outcome>> takeCallbacks() {
         List<Consumer<Outcome>> wanted = callbacks.stream()
                 .filter(Callback::isWanted)

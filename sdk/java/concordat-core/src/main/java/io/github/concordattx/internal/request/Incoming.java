@@ -81,7 +81,8 @@ public final class Incoming implements Joined {
                 return succeeded ? hold() : holdWithoutWrites();
             }
 
-            // After a handled exception, the request has only read. Only a serializable run would prepare that.
+            // If the handler threw but the response succeeded, checkSuccess has verified that the request only read. A
+            // serializable run would still prepare those reads, so roll back explicitly.
             boolean leavesNothing = !succeeded || (handlerError != null && request.run.terms.serializable());
             return leavesNothing ? rollBack() : response(prepare(), List.of(), false);
         });
@@ -95,12 +96,14 @@ public final class Incoming implements Joined {
             return response(prepare(), withChangedTickets(new Ticket(holder.name, Ticket.DONE)), false);
         });
 
-        request.hold().drop(); // It has no work any more, but still its thread.
+        request.hold().drop(); // The hold has no work left, but still reserves a thread.
         return new ServiceReply(
                 answer.receipts(), answer.status(), Objects.requireNonNullElse(answer.text(), "prepared"));
     }
 
-    /** Ends the request in the given way. If the run has a failure then, the reply reports that instead. */
+    /**
+     * Runs {@code ending} and signs its result. If the run has failed by then, the reply reports the failure instead.
+     */
     private ServiceReply conclude(int status, Supplier<ResponseHeader> ending) {
         try {
             return Timers.uninterrupted(() -> request.sender.trace.span().call(() -> {
@@ -165,7 +168,8 @@ public final class Incoming implements Joined {
             receipts.addAll(request.prepare(watched, handlerIsRunning()));
             request.run.throwFailure();
         } catch (RuntimeException | Error e) {
-            request.branches.settle(false); // No receipt will be sent (A3).
+            // Rolling back prepared branches is safe, because no receipt will be sent (A3).
+            request.branches.settle(false);
             throw e;
         }
         receipts.addAll(request.run.receipts.all());
@@ -192,12 +196,15 @@ public final class Incoming implements Joined {
         return response(request.run.receipts.all(), withChangedTickets(keepStep()), readOnly);
     }
 
-    /** A failed call is held too. In "GET gives 404, so POST", the caller relies on what it has read (H2). */
+    /**
+     * Rolls back a failed call's writes but keeps its branches open. The caller may rely on what the call read, for
+     * example by sending a POST after a GET returned 404 (H2).
+     */
     private ResponseHeader holdWithoutWrites() {
         request.heldCall.branches().forEach(HeldBranch::undoCall);
 
-        // Writes of its own calls are undone by withholding their tickets and receipts. The next call may begin the
-        // same holds again, so these must be gone before it can enter.
+        // Undo downstream writes by withholding their tickets and receipts. Drop the downstream holds now, before the
+        // next call can enter and begin them again.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
             request.confirmation.withhold();
@@ -220,8 +227,8 @@ public final class Incoming implements Joined {
     }
 
     /**
-     * Returns the branch from which the service learns the outcome, or null if no callback needs that. A writer is
-     * prepared anyway, while a reader may be on a read replica, which cannot prepare.
+     * Selects the branch to poll for the outcome, or returns null if no callback needs it. A branch that wrote is
+     * preferred: it is prepared anyway, whereas a read-only branch may be on a replica that cannot prepare.
      */
     private Branch branchToWatch() {
         if (!request.effects.awaitOutcome()) {
@@ -236,7 +243,7 @@ public final class Incoming implements Joined {
                                 + " if it may survive a rollback"));
     }
 
-    /** The response may begin early, because the handler flushes it. */
+    /** Returns whether the request is being finished from inside the handler, as when it flushes the response. */
     private boolean handlerIsRunning() {
         return Context.current() != null && request.equals(Context.current().request());
     }
@@ -254,7 +261,7 @@ public final class Incoming implements Joined {
     private ServiceReply reportFailure(int status) {
         rollBack();
 
-        // Only the caller gets the reason, and the remedy is often this service's. So it goes to the log too.
+        // Log the failure here too. The reason is sent to the caller, but the fix often belongs in this service.
         Failure failure = request.run.failure();
         ConcordatException error = failure.toException(request.run.id, handlerError);
         Log.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);

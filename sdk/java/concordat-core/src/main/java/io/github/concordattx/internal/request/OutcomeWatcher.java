@@ -13,8 +13,8 @@ import java.util.concurrent.CountDownLatch;
 import java.util.function.Consumer;
 
 /**
- * Runs the callbacks of a service on another thread. Nobody tells a service the outcome, so it polls a prepared branch
- * until that is settled.
+ * Runs a service's callbacks in the background once the outcome is known. Services are not notified of the outcome, so
+ * the watcher polls one of the request's prepared branches until it is settled.
  */
 public final class OutcomeWatcher {
     private static final Set<OutcomeWatcher> OPEN = ConcurrentHashMap.newKeySet();
@@ -39,7 +39,10 @@ public final class OutcomeWatcher {
         watcher.poll(branch, Timers.now() + timeLeft + Prepare.MARKER_LIFE, 10);
     }
 
-    /** Runs the callbacks of calls that the service has rolled back itself. They may wait for locks of the run's next call. */
+    /**
+     * Runs the callbacks for work that the service rolled back itself. They run on another thread, because they may
+     * block on locks held by the run's next call.
+     */
     @SuppressWarnings("FutureReturnValueIgnored")
     static void reportRollback(Request request, List<Consumer<Outcome>> callbacks) {
         if (callbacks.isEmpty()) {
@@ -68,7 +71,8 @@ public final class OutcomeWatcher {
             if (outcome.equals("committed")) {
                 complete(Outcome.COMMIT);
             } else if (outcome.equals("expired") || Timers.now() >= markerEnds) {
-                // The watch is over by the database's clock or by ours, so a commit may have been forgotten.
+                // The marker may have been deleted by now, according to either the database's clock or ours. Its
+                // absence no longer proves a rollback.
                 Log.LOG.log(
                         Level.WARNING,
                         "transaction {0}: the outcome is still unknown, so its callbacks are dropped",

@@ -32,9 +32,10 @@ import java.util.function.Consumer;
 import java.util.stream.Stream;
 
 /**
- * The work of one handler, or of one run of a caller's function: its branches, calls and callbacks. Several threads
- * may work for it. The monitor of its {@link RunState} guards it, so that no work begins after the run has failed or the
- * request has ended. No method holds that monitor while it waits for a branch.
+ * The work of one handler, or of one run of a transaction function: its branches, calls and callbacks.
+ *
+ * <p>Several threads may use a request. It is guarded by the monitor of its {@link RunState}, so that no work can begin
+ * after the run has failed or the request has ended. That monitor is never held while waiting for a branch.
  */
 public final class Request {
     public final RunState run;
@@ -43,9 +44,9 @@ public final class Request {
     public final Branches branches;
     public final CallLog calls = new CallLog();
 
-    /** The context class loader of the thread that has begun the request. It may be null. */
+    /** The context class loader of the thread that began the request, which may be null. */
     public final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
-    /** What a hold gets of the request, if it is a call of one. */
+    /** The hold's view of this request. It is used only if the request is a call in a hold. */
     final HeldCall heldCall;
 
     final Confirmation confirmation;
@@ -70,12 +71,12 @@ public final class Request {
         timer = Timers.after(terms.timeout() + 1, this::expire);
     }
 
-    /** Returns null unless the request is a call of a hold in this service. */
+    /** Returns the hold in this service that the request belongs to, or null. */
     public Hold hold() {
         return heldCall.hold();
     }
 
-    /** Returns whether this thread has run the request as a transaction function, and now goes on without it. */
+    /** Returns whether the request was a transaction function that ran on this thread and has now ended. */
     public boolean hasReturnedToCaller() {
         return run.hasEnded()
                 && run.role != RunState.Role.SERVICE
@@ -88,7 +89,7 @@ public final class Request {
         branches.all().forEach(Branch::rollback);
     }
 
-    /** Opens a session for a connection of the application, in the request's one branch in that pool. */
+    /** Opens a session for an application connection, creating the request's branch for that pool if necessary. */
     public Session open(Handle handle) throws SQLException {
         LocalBranch local;
         synchronized (run) {
@@ -117,17 +118,20 @@ public final class Request {
     /**
      * Returns whether the response may confirm that the run is serializable; see {@link Confirmation}.
      *
-     * @param keepsWork whether its receipts and tickets cover the request's branches and calls. Otherwise those are rolled
-     *     back, and there must have been none
+     * @param keepsWork whether the response includes receipts or tickets for the request's work. If not, the work is
+     *     rolled back, so the level can be confirmed only if the request used no database and made no call
      */
     boolean confirmsLevel(boolean keepsWork) {
         synchronized (run) {
-            // A call also stays open if its response has reached the application without passing the library.
+            // A call also counts as in progress if its response bypassed the library.
             return confirmation.coversCalls() && callsInProgress == 0 && (keepsWork || !hasWorked());
         }
     }
 
-    /** Returns how long a new branch may wait for a connection. Only a run that holds something can be in a deadlock. */
+    /**
+     * Returns how long a new branch may wait for a connection, in milliseconds. A run that holds no resources yet
+     * cannot be part of a deadlock, so it may wait longer.
+     */
     private long poolWait() {
         synchronized (run) {
             boolean holdsNothing = run.role != RunState.Role.SERVICE
@@ -212,12 +216,11 @@ public final class Request {
     }
 
     /**
-     * Prepares the holds that the request has begun and its own branches, after {@link #finishWork}. If the request has
-     * a failure then, the result is incomplete.
+     * Prepares the holds that this request began, and then its own branches. Call this after {@link #finishWork}.
      *
-     * @param watched the branch that must be prepared even if it only read, or null
-     * @param early whether the application is still at work
-     * @return the receipts of its own branches
+     * @param watched the branch that must be prepared even if it is read-only, or null
+     * @param early whether the handler is still running, for example because it flushed its response
+     * @return the receipts of the request's own branches. The list may be incomplete if the run has failed
      */
     public List<Receipt> prepare(Branch watched, boolean early) {
         sender.prepareHolds();
@@ -233,7 +236,7 @@ public final class Request {
         return own;
     }
 
-    /** After {@link #finishWork}, returns whether one branch of the caller is all that the run can have changed (L16). */
+    /** Returns whether all of the run's work is in a single local branch (L16). Call this after {@link #finishWork}. */
     public boolean mayCommitInOnePhase() {
         boolean needsValidation = run.terms.serializable(); // Only a prepared branch can be validated.
         return !needsValidation
@@ -242,14 +245,17 @@ public final class Request {
                 && branches.begun().size() == 1;
     }
 
-    /** Takes the place of {@link #prepare} if {@link #mayCommitInOnePhase}. The outcome overrules a failure of the run. */
+    /**
+     * Commits directly instead of preparing, if {@link #mayCommitInOnePhase} allows it. The returned outcome takes
+     * precedence over any failure that the run records during the commit.
+     */
     public OnePhase.Outcome commitOnePhase() {
         OnePhase.Outcome outcome = branches.commitOnePhase();
         timer.cancel(false);
         return outcome;
     }
 
-    /** Throws unless the receipts of the request's calls and its own may commit together. */
+    /** Throws unless the request's own branches can commit together with the branches of its calls. */
     void checkReceipts(List<Receipt> own) {
         run.throwFailure();
         if (own.size() + run.receipts.all().size() > Receipts.MAX) {
@@ -259,8 +265,9 @@ public final class Request {
     }
 
     /**
-     * One call reads a balance of 10, and the next writes 11. Without a hold these are two database transactions, so even
-     * SERIALIZABLE would lose a concurrent update (L3).
+     * Fails the run if it read and wrote one database in separate branches. Suppose that one call reads a balance of 10
+     * and the next writes 11. Without a hold, these are two database transactions, so even SERIALIZABLE would lose a
+     * concurrent update (L3).
      */
     void checkProtectedReads(List<Receipt> further) {
         List<String> reads = run.receipts.protectedReads();
@@ -290,7 +297,7 @@ public final class Request {
         }
     }
 
-    /** Ends the request, rolls back what is not prepared, and returns all connections. It may be repeated. */
+    /** Ends the request, rolls back its unprepared branches, and returns all connections. This method is idempotent. */
     public void close() {
         end();
         branches.all().forEach(Branch::close);
@@ -300,7 +307,7 @@ public final class Request {
         callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));
     }
 
-    /** Tells callbacks that their work is rolled back, on another thread. */
+    /** Notifies callbacks, on another thread, that their work was rolled back. */
     void reportRollback(List<Consumer<Outcome>> callbacks) {
         OutcomeWatcher.reportRollback(this, callbacks);
     }
@@ -314,7 +321,7 @@ public final class Request {
         for (Consumer<Outcome> callback : callbacks) {
             try {
                 Context.run(Context.OUTSIDE, () -> callback.accept(outcome));
-            } catch (Exception e) { // Kotlin throws checked exceptions from anywhere.
+            } catch (Exception e) { // Kotlin code can throw checked exceptions without declaring them.
                 Log.LOG.log(
                         Level.ERROR, "transaction " + run.id + ": a callback failed after the outcome " + outcome, e);
             }

@@ -4,7 +4,10 @@ import io.github.concordattx.Action;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.wire.ServiceReply;
 
-/** A request that a test client makes inside a run in test mode. Its handler works in that run itself (L13). */
+/**
+ * A request made by a test client inside a test-mode run. Its handler shares that run's connections, so that it can see
+ * the test's uncommitted data (L13).
+ */
 final class RequestFromTest implements Joined {
     private final Request request;
     private final int changesBefore;

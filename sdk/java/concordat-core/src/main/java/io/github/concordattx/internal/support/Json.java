@@ -23,7 +23,7 @@ import tools.jackson.core.json.JsonFactory;
 public record Json(Object value) {
     private static final JsonFactory FACTORY = new JsonFactory();
 
-    /** Throws IllegalArgumentException unless the text is exactly one value. */
+    /** Parses exactly one JSON value, or throws IllegalArgumentException. */
     public static Json parse(String text) {
         try (JsonParser parser = FACTORY.createParser(ObjectReadContext.empty(), text)) {
             if (parser.nextToken() == null) {

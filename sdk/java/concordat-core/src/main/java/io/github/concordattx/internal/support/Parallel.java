@@ -12,22 +12,22 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Function;
 import java.util.function.Predicate;
 
-/** Overlaps blocking steps, on a bounded number of threads that all requests share. */
+/** Runs blocking operations concurrently, on a bounded thread pool shared by all requests. */
 public final class Parallel {
     public static final int MAX_THREADS = 64;
 
-    /** There is no queue: a commit must not wait behind steps that may be waiting for its locks. */
+    /** The pool has no queue, because a commit must never be queued behind tasks that are waiting for its locks. */
     private static final Executor THREADS =
             new ThreadPoolExecutor(0, MAX_THREADS, 1, TimeUnit.MINUTES, new SynchronousQueue<>(), Timers::daemon);
 
     private Parallel() {}
 
     /**
-     * Applies a step to every item, and returns the results in order. It returns or throws only when all steps have ended,
+     * Applies {@code step} to every item, and returns the results in order. This method always waits for all items,
      * even if one fails or the calling thread is interrupted.
      *
-     * @param offload selects the items for other threads. The calling thread takes the rest in order, together with those
-     *     for which no thread is free
+     * @param offload selects the items to process on helper threads. The calling thread processes the others in order,
+     *     along with any for which no helper is free
      */
     public static <T, R> List<R> map(List<T> items, Predicate<T> offload, Function<T, R> step) {
         List<Runnable> ownTasks = new ArrayList<>();
@@ -45,7 +45,8 @@ public final class Parallel {
     private static void startOrKeep(Runnable task, List<Runnable> ownTasks) {
         try {
             THREADS.execute(task);
-        } catch (RejectedExecutionException | OutOfMemoryError noThread) { // our limit, or the operating system's
+        } catch (RejectedExecutionException | OutOfMemoryError noThread) {
+            // The pool or the operating system has reached its thread limit.
             ownTasks.add(task);
         }
     }

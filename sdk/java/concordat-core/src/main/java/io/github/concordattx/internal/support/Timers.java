@@ -12,12 +12,15 @@ import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 
-/** Time in milliseconds, and the library's threads. They are daemons and end when idle, so nothing needs closing. */
+/**
+ * The library's clock, timeouts and background threads. All times are in milliseconds. The threads are daemons that
+ * exit when idle, so nothing needs to be closed.
+ */
 public final class Timers {
     private static final ExecutorService WORKERS = Executors.newCachedThreadPool(Timers::daemon);
     private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, Timers::daemon);
 
-    /** The delay of the task that {@link #schedule} puts in front. It is shorter than the usual timeouts. */
+    /** The delay of the placeholder task in {@link #schedule}. It is shorter than typical timeouts. */
     private static final long TICK = 250;
 
     private static final AtomicBoolean TICK_IS_PENDING = new AtomicBoolean();
@@ -41,15 +44,17 @@ public final class Timers {
         return System.nanoTime() / 1_000_000;
     }
 
-    /** Runs a task that may block. */
+    /** Runs a task after a delay, on a worker thread where it may block. */
     public static Future<?> after(long delay, Runnable task) {
         return schedule(delay, () -> WORKERS.execute(task));
     }
 
     /**
-     * Runs a short task on the timer's thread. The executor wakes that thread whenever a new task is the earliest. A
-     * transaction sets several timeouts, and cancels each long before it is due, so most would be. An empty task in front
-     * of them prevents that, and wakes the thread only once in each {@link #TICK}. No task runs later because of it.
+     * Runs a short task on the timer thread after a delay.
+     *
+     * <p>The executor wakes its thread whenever a new task reaches the head of the queue. Transactions set many
+     * timeouts and cancel them early, so nearly every timeout would cause a wakeup. Keeping a placeholder task at the
+     * head reduces this to one wakeup per {@link #TICK}, without delaying any task.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     private static Future<?> schedule(long delay, Runnable task) {
@@ -68,7 +73,7 @@ public final class Timers {
         }
     }
 
-    /** Turns an InterruptedException that was caught into the failure of a call. */
+    /** Restores the interrupt flag after an InterruptedException, and returns the exception for the failed call. */
     public static InterruptedIOException interruptedCall() {
         Thread.currentThread().interrupt();
         return new InterruptedIOException("the call was interrupted");
@@ -86,12 +91,12 @@ public final class Timers {
         }
     }
 
-    /** Limits a wait that has no timeout of its own, by interrupting the current thread. */
+    /** Applies a timeout to a blocking operation, by interrupting the current thread when the time is up. */
     public static <T, E extends Exception> T within(long millis, Work<T, E> wait) throws E, TimeoutException {
         return within(millis, new Alarm(), wait);
     }
 
-    /** Like the other {@code within}, with an alarm of the current thread that others may ring earlier. */
+    /** Like {@link #within(long, Work)}, but other threads can end the wait early by ringing this thread's alarm. */
     public static <T, E extends Exception> T within(long millis, Alarm alarm, Work<T, E> wait)
             throws E, TimeoutException {
         Future<?> timer = schedule(millis, () -> alarm.ring("timed out after " + millis + " ms"));
@@ -110,7 +115,7 @@ public final class Timers {
         }
     }
 
-    /** Ends a wait of the thread that has created it. */
+    /** Interrupts the thread that created it, at most once, and records the reason. */
     public static final class Alarm {
         private final Thread thread = Thread.currentThread();
         private boolean stopped;
@@ -127,7 +132,7 @@ public final class Timers {
             return reason;
         }
 
-        /** Returns whether it has rung. */
+        /** Disarms the alarm, and returns whether it has rung. */
         private synchronized boolean stop() {
             stopped = true;
             return reason != null;

@@ -1,4 +1,2 @@
-/**
- * What every part needs of the platform: time and threads, JSON, and the log.
- */
+/** Utilities shared by all layers: timers, threads, JSON and logging. */
 package io.github.concordattx.internal.support;

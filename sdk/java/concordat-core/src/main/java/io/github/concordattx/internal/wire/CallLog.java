@@ -6,8 +6,8 @@ import java.util.List;
 import java.util.Optional;
 
 /**
- * The calls of a request, for the report of a rollback (L14) and the advice after a second call (L3). No outcome depends
- * on it. It is safe for concurrent use.
+ * Records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors (L3). The log
+ * is purely diagnostic, and never affects the outcome. This class is thread-safe.
  */
 public final class CallLog {
     private static final String ONLY_HOLD = "Set the option hold on the caller's transaction (in Java, hold(true) or"
@@ -57,18 +57,20 @@ public final class CallLog {
             return ended != null;
         }
 
-        /** Returns whether the service may have done work of which the sender has heard nothing. */
+        /**
+         * Returns whether the response was lost, so the service may have done work that the sender does not know of.
+         */
         private boolean lostResponse() {
             boolean isUnanswered = status == 0 || status == 502 || status == 503 || status == 504;
             return hasEnded() && isUnanswered && header.equals(ResponseHeader.MISSING);
         }
 
-        /** Returns whether it may have left a branch in a database that its response does not name. */
+        /** Returns whether the call may have left a branch in a database that its response does not name. */
         private boolean mayHideBranch() {
             return !header.leaf() || !header.tickets().isEmpty();
         }
 
-        /** Returns whether it has returned a receipt or a protected read of the participant. */
+        /** Returns whether the call returned a receipt or a protected read for the participant. */
         private boolean hasUsed(String participant) {
             return header.value().contains(" " + participant + "=")
                     || header.reads().contains(participant);
@@ -86,7 +88,7 @@ public final class CallLog {
         return List.copyOf(entries);
     }
 
-    /** Returns the remedy for the second call that a response reports, if the log shows its cause. */
+    /** Returns advice for a second-call failure reported by a service, if the log reveals its cause. */
     public Optional<String> adviceAfterSecondCall(Entry second, String participant, RunState run, boolean usedPool) {
         List<Entry> others = all().stream().filter(call -> !call.equals(second)).toList();
 
@@ -123,7 +125,10 @@ public final class CallLog {
         return adviceForPair(users.get(0).header, users.get(users.size() - 1).header);
     }
 
-    /** Two names prove a shared database only for leaves. Others may have called one third service, which can hold. */
+    /**
+     * Returns advice for two calls that used one database. Different service names prove that they share it only if
+     * both are leaves, which made no calls. Otherwise both may have called a third service, and a hold would help.
+     */
     private static String adviceForPair(ResponseHeader first, ResponseHeader second) {
         if (first.leaf() && second.leaf() && !first.service().equals(second.service())) {
             return Holding.withIndependence("The services " + first.service() + " and " + second.service()

@@ -6,13 +6,16 @@ import java.util.List;
 import java.util.function.Supplier;
 
 /**
- * Why a run cannot commit.
+ * The reason why a run cannot commit.
  *
- * @param participant where it happened, or "" if that is unknown or no database
- * @param cause may be null
+ * @param participant the database in which the failure occurred, or "" if unknown or not applicable
+ * @param cause the underlying exception, or null
  */
 public record Failure(Kind kind, String participant, String message, Throwable cause) {
-    /** The names are those of a report. Of several failures, a request keeps the first of the highest rank. */
+    /**
+     * The kinds of failure, named as they appear in reports. If a request fails more than once, it keeps the
+     * highest-ranked failure, and the earliest among equals.
+     */
     public enum Kind {
         OTHER_CONFLICT("conflict", 0),
         DEADLOCK("conflict deadlock", 0),
@@ -42,7 +45,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                     .orElse(value.startsWith("failed conflict ") ? OTHER_CONFLICT : ROLLBACK_ONLY);
         }
 
-        /** Returns whether a retry may cure it. */
+        /** Returns whether a retry may succeed. */
         public boolean isConflict() {
             return rank <= LOCK_TIMEOUT.rank;
         }
@@ -92,7 +95,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                 Kind.SECOND_CALL, participant, "second call to participant " + participant + ": " + explanation, null);
     }
 
-    /** Returns the failure or refusal that a response reports. The response is described by source. */
+    /** Returns the failure or refusal that a response reports. {@code source} describes the response in the message. */
     public static Failure reported(ResponseHeader header, String source, Supplier<String> body, Holding holding) {
         Kind kind = Kind.parse(header.value());
         String message = source + " with \"" + header.value() + "\"";
@@ -117,8 +120,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     /**
-     * Returns the failure that refuses further work. It omits the database's error for a conflict: a handler that retries
-     * its local transaction after a serialization failure would otherwise never stop.
+     * Returns the failure to throw when the application attempts more work. For a conflict, it omits the database
+     * error. Otherwise, a handler that retries its local transaction on serialization failures would loop forever.
      */
     Failure forLaterWork() {
         if (!isConflict() || cause == null) {
@@ -149,7 +152,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return isConflict() || kind == Kind.SECOND_CALL ? 409 : 500;
     }
 
-    /** Returns a new exception. Its cause is the application's own, if that is not null. */
+    /** Creates the public exception. If the application threw an exception, pass it to become the cause. */
     public ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
         return switch (kind) {

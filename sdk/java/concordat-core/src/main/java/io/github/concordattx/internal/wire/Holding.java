@@ -1,20 +1,23 @@
 package io.github.concordattx.internal.wire;
 
-/** Whether a request takes part in holds, and if not, why. That decides the remedy for a second call. */
+/** Whether a request uses holds and, if not, why. This determines the advice given in a second-call error. */
 public enum Holding {
-    /** Such a request cannot tell which service has made the first call, so its advice has both cases. */
+    /** The caller did not ask for holds. We cannot tell which service got the first call, so advise on both cases. */
     NOT_ASKED("If both calls go to one service, set the option hold on the caller's transaction (in Java, hold(true) or"
             + " @ConcordatTransaction(hold = true)); every service on the way must allow holds. If two services, or a"
             + " service and the caller, use the same database, a hold does not help"),
+    /** The caller asked for holds, but this service has disabled them. */
     TURNED_OFF("This service has max holds 0, so it cannot keep its transaction open. Raise maxHolds (in Spring,"
             + " concordat.service.max-holds). If another service or the caller uses the same database, that does"
             + " not help"),
+    /** The request calls back into a service whose hold is occupied by a request that is waiting for it. */
     CALL_BACK("This is a call-back to a service that is waiting for its own call. Pass the data with"
             + " that call, or call this service after it has responded. Otherwise"),
+    /** The request uses holds. */
     ON("If only this service uses that database, a client or proxy has repeated a call: give it a longer timeout."
             + " If another service, the caller or a second pool uses the same database");
 
-    /** Every library has these words in its advice. */
+    /** The libraries for all languages use this exact wording. */
     private static final String RISK = "can lose updates";
 
     private final String remedy;

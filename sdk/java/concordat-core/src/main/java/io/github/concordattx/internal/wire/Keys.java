@@ -9,7 +9,7 @@ import java.util.List;
 import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
 
-/** The secret keys that callers and services share. The first signs requests, and every key verifies them. */
+/** The secret keys shared by callers and services. The first key signs requests, and any key can verify them. */
 public final class Keys {
     public static final String VARIABLE = "CONCORDAT_SIGNING_KEYS";
 
@@ -19,7 +19,7 @@ public final class Keys {
         this.keys = keys;
     }
 
-    /** Parses keys that are separated by commas. Null or a blank text means no key. */
+    /** Parses a comma-separated list of keys. A null or blank string yields no keys. */
     public static Keys parse(String text) {
         if (text == null || text.isBlank()) {
             return new Keys(List.of());
@@ -43,7 +43,7 @@ public final class Keys {
         return keys;
     }
 
-    /** One key. It is not a record, whose toString would print the secret. */
+    /** A single key. This is deliberately not a record, whose generated toString could expose the secret. */
     static final class Key {
         private static final String ALGORITHM = "HmacSHA256";
 
@@ -67,7 +67,7 @@ public final class Keys {
             }
         }
 
-        /** Compares in constant time, so that the time of a refusal tells nothing about the right signature. */
+        /** Verifies a signature in constant time, to prevent timing attacks. */
         boolean verifies(String message, String signature) {
             return MessageDigest.isEqual(
                     sign(message).getBytes(StandardCharsets.UTF_8), signature.getBytes(StandardCharsets.UTF_8));

@@ -3,7 +3,7 @@ package io.github.concordattx.internal.wire;
 import java.security.SecureRandom;
 import java.util.regex.Pattern;
 
-/** Checks the ids of transactions, and draws the random parts of all names. */
+/** Validates transaction ids, and generates the random parts of ids, runs and tickets. */
 public final class Names {
     private static final Pattern ID = Pattern.compile(Receipt.ID);
     static final SecureRandom RANDOM = new SecureRandom();

@@ -4,7 +4,7 @@ import java.util.HexFormat;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** The name of a prepared branch. Its parts have been checked, so they are safe in SQL literals. */
+/** Identifies a prepared branch, as PARTICIPANT=ID:RUN:QUALIFIER. The parts are validated, and safe in SQL literals. */
 public record Receipt(String participant, String id, String run, String qualifier) {
     static final String ID = "(?!\\.+(?::|$))[A-Za-z0-9._-]{1,48}";
     static final String RUN = "[A-Za-z0-9]{8,15}";
@@ -12,7 +12,7 @@ public record Receipt(String participant, String id, String run, String qualifie
     private static final Pattern FORM =
             Pattern.compile("(" + PARTICIPANT + ")=(" + ID + "):(" + RUN + "):([A-Za-z0-9._:-]{1,64})");
 
-    /** Returns null if text is no receipt. */
+    /** Parses a receipt, or returns null if the text is malformed. */
     public static Receipt parse(String text) {
         Matcher m = FORM.matcher(text);
         return m.matches() ? new Receipt(m.group(1), m.group(2), m.group(3), m.group(4)) : null;
@@ -22,7 +22,7 @@ public record Receipt(String participant, String id, String run, String qualifie
         return name.matches(PARTICIPANT);
     }
 
-    /** Returns the receipt of another branch in the same PostgreSQL database. Its qualifier is OWNER:TIMEOUT:NONCE. */
+    /** Builds a receipt for a new branch in the same PostgreSQL database. The qualifier is OWNER:TIMEOUT:NONCE. */
     public Receipt derive(RunState state) {
         String owner = qualifier.split(":", -1)[0];
         String nonce = HexFormat.of().toHexDigits(Names.RANDOM.nextLong(), 12);

@@ -4,9 +4,9 @@ import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Set;
 
-/** The receipts that the calls of a request have returned, and where the request or its calls have had protected reads. */
+/** Collects the receipts returned by a request's calls, and the protected reads of the request and its calls. */
 public final class Receipts {
-    /** The most branches of a run. */
+    /** The maximum number of branches in a run. */
     public static final int MAX = 64;
 
     private final Set<Receipt> receipts = new LinkedHashSet<>();
@@ -24,7 +24,10 @@ public final class Receipts {
         protectedReads.addAll(participants);
     }
 
-    /** Returns where a transaction has read and ended, at an isolation level that promises to prevent lost updates. */
+    /**
+     * Returns the participants in which a branch read at a level that prevents lost updates, and has since ended. A
+     * write to one of them from another branch would not get that protection.
+     */
     public synchronized List<String> protectedReads() {
         return List.copyOf(protectedReads);
     }

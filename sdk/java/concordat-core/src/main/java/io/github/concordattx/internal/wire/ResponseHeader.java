@@ -8,17 +8,17 @@ import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /**
- * The header of a response, without its signature.
+ * The parsed {@code Concordat-Receipts} response header, without its signature.
  *
  * @param value the part before the parameters, such as "none" or "failed conflict"
- * @param reads the participants where a protected read has ended
- * @param participant where a failure happened, or ""
- * @param readOnly whether the tickets stand for no write
- * @param unavailable whether a database or service could not take part in the request or its calls
- * @param serializable whether the receipts and tickets cover all that the request has read, in a serializable run
- * @param reason why the request has failed or was refused, or "". It is only for people to read
- * @param service the name of the service that answers, or ""
- * @param leaf whether that service has made no call, and has used at most one pool
+ * @param reads the participants in which a protected read has ended; see {@link Receipts#protectedReads}
+ * @param participant the participant in which a failure occurred, or ""
+ * @param readOnly whether the work behind the tickets included no writes
+ * @param unavailable whether a database or service was unable to take part in the request or its calls
+ * @param serializable in a serializable run, whether the receipts and tickets cover all of the request's reads
+ * @param reason a human-readable explanation of a failure or refusal, or ""
+ * @param service the name of the responding service, or ""
+ * @param leaf whether that service made no calls and used at most one pool
  */
 public record ResponseHeader(
         String value,
@@ -38,14 +38,14 @@ public record ResponseHeader(
     public static final String ELSEWHERE = "elsewhere ";
     public static final String REFUSED = "refused";
 
-    /** The most characters that a service can put into its caller's error. */
+    /** The maximum length of a reason, which limits how much text a service can add to its caller's error. */
     private static final int MAX_REASON = 1000;
 
     private static final Pattern SERVICE = Pattern.compile(Ticket.NAME);
 
-    /** Stands for a header that is absent, repeated or not signed for this call. */
+    /** Represents a header that is absent, repeated or not signed for this call. */
     public static final ResponseHeader MISSING = of("");
-    /** Stands for a signed header whose parameters cannot be read. */
+    /** Represents a correctly signed header whose parameters cannot be parsed. */
     public static final ResponseHeader MALFORMED = of("malformed");
 
     public ResponseHeader(
@@ -82,13 +82,13 @@ public record ResponseHeader(
                 value, reads, participant, tickets, readOnly, unavailable, serializable, reason, name, isLeaf);
     }
 
-    /** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
+    /** Sanitizes text for headers, logs and terminals by reducing it to one bounded line of printable ASCII. */
     static String printable(String text) {
         String line = text.replaceAll("[^!-~]+", " ").strip();
         return line.substring(0, Math.min(line.length(), MAX_REASON)).strip();
     }
 
-    /** A semicolon would end the parameter, and a comma would look like a repeated header. */
+    /** Escapes semicolons, which would end the parameter, and commas, which would look like a repeated header. */
     private static String encode(String reason) {
         return reason.replace("%", "%25").replace(",", "%2C").replace(";", "%3B");
     }
@@ -143,7 +143,7 @@ public record ResponseHeader(
         return value.equals("failed") || value.startsWith("failed ");
     }
 
-    /** Returns the receipts, or nothing unless the value is a complete list for this run. */
+    /** Returns the receipts if the value is a complete list that belongs to this run, and otherwise an empty result. */
     public Optional<List<Receipt>> receipts(Terms run) {
         List<Receipt> receipts = Arrays.stream(value.split(" ", -1))
                 .map(Receipt::parse)

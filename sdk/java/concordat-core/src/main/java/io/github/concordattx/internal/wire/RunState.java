@@ -5,11 +5,11 @@ import io.github.concordattx.internal.support.Timers;
 import java.util.function.Consumer;
 
 /**
- * What one request knows about its run: its terms, the time that is left, and whether it can still commit. All parts that
- * work for the request share it, so none of them needs to know the request. It is safe for concurrent use.
+ * One request's view of its run: the {@link Terms}, the remaining time, and whether the run can still commit. The lower
+ * layers share this object, so they do not depend on the request itself. This class is thread-safe.
  */
 public final class RunState {
-    /** Ends every error that a background job can get. */
+    /** Advice appended to every error that a background job can encounter. */
     public static final String JOB_ADVICE =
             "For a background job, use Concordat.afterCommit or a job queue in the database,"
                     + " because the request's rows are not visible before the commit; only the queue survives a crash (see"
@@ -33,13 +33,16 @@ public final class RunState {
 
     private final long deadline;
     private int statementsInProgress;
-    /** Why the request must not succeed, or null. Unlike a failure, it lets the application fail in its own way. */
+    /**
+     * Why the request must not succeed, or null. This becomes a failure only if the application reports success, so it
+     * never masks the application's own error.
+     */
     private String obstacleToSuccess;
-    /** Null while the run may commit. */
+    /** Why the run cannot commit, or null if it still can. A failure is never cleared. */
     private volatile Failure failure;
-    /** A database or service could not take part. That is no failure of the run: only the report depends on it. */
+    /** Whether a database or service was unable to take part. This affects only the report, not the outcome. */
     private volatile boolean unavailable;
-    /** Logs a remark about this request's route or transaction, unless it has been logged for that already. */
+    /** Logs a warning, at most once per route or transaction name. */
     private volatile Consumer<String> warnings = remark -> {};
 
     private volatile boolean failedInNestedFunction;
@@ -54,12 +57,12 @@ public final class RunState {
         deadline = Timers.now() + terms.timeout();
     }
 
-    /** Returns whether the request is a call of a hold in this service, whose branches outlive it. */
+    /** Returns whether the request belongs to a hold in this service, so that its branches outlive it. */
     public boolean isHeldCall() {
         return role == Role.SERVICE && holding == Holding.ON;
     }
 
-    /** Returns null while the run may commit. */
+    /** Returns why the run cannot commit, or null if it still can. */
     public Failure failure() {
         return failure;
     }
@@ -84,12 +87,12 @@ public final class RunState {
         warnings = log;
     }
 
-    /** Returns the time that is left, at least 1 ms. */
+    /** Returns the milliseconds until the run times out, and at least 1. */
     public long timeLeft() {
         return Math.max(1, deadline - Timers.now());
     }
 
-    /** Returns how long it waits for a connection that others use, in ms: one of the pool, or that of a branch. */
+    /** Returns how many milliseconds to wait for a busy connection, either in the pool or shared within a branch. */
     public long connectionTimeout() {
         return Math.max(MIN_POOL_WAIT, terms.lockTimeout());
     }
@@ -116,7 +119,7 @@ public final class RunState {
         return next.toException(id, null);
     }
 
-    /** Adds to a failure where it happened, which a branch may learn only after its rollback. */
+    /** Attaches the participant's name to a failure. A branch may learn that name only after rolling back. */
     public synchronized void locate(Failure which, String participant) {
         if (which.equals(failure)) {
             failure = which.at(participant);
@@ -134,7 +137,7 @@ public final class RunState {
         return fail(Failure.rollbackOnly(message, null));
     }
 
-    /** Forbids the commit because of something that an earlier failure may have caused, and then keeps that one. */
+    /** Makes the run rollback-only unless it has already failed. Use this for errors that may be mere symptoms. */
     public synchronized void failUnlessFailed(String message, Throwable cause) {
         if (failure == null) {
             fail(Failure.rollbackOnly(message, cause));
@@ -151,8 +154,9 @@ public final class RunState {
     }
 
     /**
-     * Returns whether the caller gets the run's failure instead of what its function has thrown. The application may have
-     * wrapped a conflict in an exception of its own, and still wants the retry. A nested function's failure adds nothing.
+     * Returns whether the caller should receive the run's failure instead of the function's exception. The application
+     * may have wrapped a conflict in its own exception, which must still trigger a retry. If the failure only records
+     * that a nested function threw, the function's exception is more useful.
      */
     public synchronized boolean failureOverrides(Throwable thrown) {
         return failure != null && !failedInNestedFunction && thrown instanceof Exception;
@@ -167,7 +171,7 @@ public final class RunState {
         obstacleToSuccess = message;
     }
 
-    /** The remark continues a sentence whose subject is the route or the transaction. */
+    /** Logs a warning once. The route or transaction name is prepended, so the remark should start with a verb. */
     public void warnOnce(String remark) {
         warnings.accept(remark);
     }
@@ -220,7 +224,7 @@ public final class RunState {
         ended = true;
     }
 
-    /** Follows work that the application reports as successful. See {@link #forbidSuccess}. */
+    /** Called when the application reports success. Fails the run if {@link #forbidSuccess} was called earlier. */
     public synchronized void failIfSuccessIsForbidden() {
         if (obstacleToSuccess != null) {
             failUnlessFailed(obstacleToSuccess, null);

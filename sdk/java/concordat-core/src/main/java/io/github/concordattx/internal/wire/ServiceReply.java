@@ -1,4 +1,4 @@
 package io.github.concordattx.internal.wire;
 
-/** What a server must send. {@code IncomingRequest.Reply} is its public form, and explains it. */
+/** The response that a server must send. See its public counterpart, {@code IncomingRequest.Reply}. */
 public record ServiceReply(String receipts, int status, String text) {}

@@ -4,10 +4,11 @@ import java.util.List;
 import java.util.Optional;
 
 /**
- * The transaction header of one call. It also signs and verifies the response, which is thus bound to this call.
+ * The signed transaction header of one call. Response signatures are derived from it, so a response cannot be replayed
+ * for a different call.
  *
- * @param tickets null unless the sender asks the service to hold
- * @param end null unless the request ends a hold
+ * @param tickets the run's tickets, or null if the sender does not ask for a hold
+ * @param end how to end the hold, or null for an ordinary call
  */
 public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, String signature, Keys.Key key) {
     public enum End {
@@ -19,7 +20,7 @@ public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String co
     static final int MAX_LIST = 64;
     static final String SEPARATOR = ";sig=";
 
-    /** Returns the header for a client that could follow a redirect unseen. */
+    /** Returns a copy that forbids redirects, for a client that might follow one without the library noticing. */
     public SignedHeader withNoRedirect(String method) {
         String longer = content + ";no-redirect";
         return new SignedHeader(terms, tickets, end, longer, key.sign(Signing.requestMessage(method, longer)), key);
@@ -37,7 +38,7 @@ public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String co
         return receipts + SEPARATOR + key.sign(responseMessage(receipts));
     }
 
-    /** Returns a receipts header without its signature, or nothing if it was not signed for this call. */
+    /** Verifies a receipts header and strips its signature. The result is empty unless it was signed for this call. */
     public Optional<String> verifyResponse(String value) {
         String[] parts = value.split(SEPARATOR, 2);
         boolean valid = parts.length == 2 && key.verifies(responseMessage(parts[0]), parts[1]);

@@ -45,7 +45,7 @@ public final class Signing {
         return new SignedHeader(terms, tickets, end, content, key.sign(requestMessage(method, content)), key);
     }
 
-    /** Throws IllegalArgumentException, with advice for the sender, unless the header is valid at this time. */
+    /** Verifies and parses a header. If it is invalid, throws IllegalArgumentException with advice for the sender. */
     public static SignedHeader verify(String method, String value, Keys keys, long now) {
         require(!keys.isEmpty(), "this service has no signing key; set " + Keys.VARIABLE + " as in its callers");
         require(
@@ -66,7 +66,9 @@ public final class Signing {
                         + " set this route's incoming to ignore; its writes then commit alone");
     }
 
-    /** It has the method, so that the header of a POST is useless in a gateway's GET subrequest. */
+    /**
+     * Returns the text to sign. It includes the method, so a gateway cannot reuse a POST's header in a GET subrequest.
+     */
     static String requestMessage(String method, String content) {
         return "concordat-request\n" + method + "\n" + content;
     }
@@ -83,7 +85,7 @@ public final class Signing {
         return new SignedHeader(terms(content.split(";", 2)[0], parts, now), tickets, end, content, signature, key);
     }
 
-    /** Returns the known parameters of either header. Throws IllegalArgumentException if one is repeated. */
+    /** Parses the known parameters of a request or response header. Throws IllegalArgumentException on duplicates. */
     static Map<String, String> parameters(String content) {
         Map<String, String> parameters = new HashMap<>();
         Arrays.stream(content.split(";", -1))

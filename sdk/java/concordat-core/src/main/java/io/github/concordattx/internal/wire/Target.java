@@ -12,12 +12,12 @@ import java.util.Set;
 import java.util.TreeMap;
 import java.util.regex.Pattern;
 
-/** Where a request goes, with the application's headers. */
+/** The destination, method and application headers of an outgoing request. */
 public record Target(URI uri, String method, Map<String, List<String>> headers, boolean hasBody) {
     private static final Set<Integer> REDIRECTS = Set.of(301, 302, 303, 307, 308);
     private static final Pattern OF_BODY =
             Pattern.compile("(?i)content-.*|transfer-encoding|expect|trailer|(repr-)?digest");
-    /** With these, a gateway could answer from its cache, or reject the request as a duplicate. */
+    /** Headers that could make a gateway answer from its cache, or reject the request as a duplicate. */
     private static final Pattern OF_ONE_REQUEST =
             Pattern.compile("(?i)if-.*|range|.*idempotency.*|x-(http-)?method(-override)?");
 
@@ -29,34 +29,38 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
         return REDIRECTS.contains(status);
     }
 
-    /** These redirects ask to repeat the request elsewhere, while 302 and 303 usually follow the work. */
+    /**
+     * Returns whether the status asks to repeat the request elsewhere. In contrast, 302 and 303 often follow a write.
+     */
     public static boolean isRedirectWithoutWork(int status) {
         return status == 301 || status == 307 || status == 308;
     }
 
-    /** Returns whether it is a method of Dubbo or gRPC, which has only a path. */
+    /** Returns whether the target is a Dubbo or gRPC method, whose URI consists only of a path. */
     private boolean isRpc() {
         return !uri.isAbsolute();
     }
 
-    /** Returns the host and port. An RPC has none until its framework picks a server, so its interface stands in. */
+    /** Returns the host and port. For an RPC, whose server is not chosen yet, returns the interface name. */
     public String host() {
         if (isRpc()) {
             String path = uri.getRawPath();
             return path.substring(0, path.lastIndexOf('/') + 1).replace("/", "");
         }
 
-        // getHost is null for a name with an underscore.
+        // Use the authority, because getHost returns null for a name that contains an underscore.
         String authority = Objects.requireNonNullElse(uri.getRawAuthority(), "");
         return authority.substring(authority.lastIndexOf('@') + 1);
     }
 
-    /** Where an HTTP client throws, Dubbo and gRPC report a status. Returns whether this is such a status. */
+    /** Returns whether an RPC got no response. Dubbo and gRPC report that as a status, where HTTP clients throw. */
     public boolean gaveNoResponse(int status, ResponseHeader header) {
         return isRpc() && status == 503 && header.equals(ResponseHeader.MISSING);
     }
 
-    /** Follows a redirect. Another server must get neither the signed header nor the application's credentials. */
+    /**
+     * Returns a redirect's target. Cross-origin redirects are rejected, to protect the signed header and credentials.
+     */
     public Target redirect(Transport.Response<?> response) throws IOException {
         URI next = uri.resolve(response.headers().values("Location").get(0));
         if (!uri.resolve("/").equals(next.resolve("/"))) {
@@ -91,7 +95,7 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
         return copy;
     }
 
-    /** Leaves out the query and the user, which may be secret. A method of Dubbo or gRPC has only a path. */
+    /** Formats a URI for messages, omitting the query and user info, which may contain secrets. */
     private static String describe(URI uri) {
         if (!uri.isAbsolute()) {
             return uri.getRawPath();

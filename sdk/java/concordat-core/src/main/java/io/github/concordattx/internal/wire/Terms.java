@@ -3,12 +3,12 @@ package io.github.concordattx.internal.wire;
 import java.time.Duration;
 
 /**
- * The name and the limits of a run, which its caller chooses and services pass on. Times are milliseconds.
+ * A run's identity and limits, as chosen by the caller and forwarded by services. Times are in milliseconds.
  *
- * @param timeout the time that the run has left
- * @param lockTimeout the longest wait for a lock
- * @param expires the end of the run by the caller's clock, since 1970
- * @param serializable whether the caller has asked for a transaction that is serializable across databases (L17)
+ * @param timeout the run's remaining time
+ * @param lockTimeout the maximum time to wait for a lock
+ * @param expires when the run expires, as Unix time on the caller's clock
+ * @param serializable whether the caller requested serializability across databases (L17)
  */
 public record Terms(String id, String run, long timeout, long lockTimeout, long expires, boolean serializable) {
     public static final long MAX_TIMEOUT = 60_000;

@@ -9,9 +9,9 @@ import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /**
- * What a service returns instead of a receipt while it holds its branches open.
+ * The token that a service returns instead of a receipt while it holds its branches open.
  *
- * @param state HOLDER.STEP, which names a process and one execution of a call; or "busy" or "done"
+ * @param state "busy", "done", or HOLDER.STEP, which identifies a replica and one execution of a call there
  */
 public record Ticket(String service, String state) {
     public static final String NAME = "[A-Za-z0-9._-]{1,64}";
@@ -23,7 +23,7 @@ public record Ticket(String service, String state) {
 
     private static final Pattern FORM = Pattern.compile("(" + NAME + ")@(busy|done|[A-Za-z0-9]{16}\\.[A-Za-z0-9]{16})");
 
-    /** Parses the value of the parameter hold. Throws IllegalArgumentException if it is malformed. */
+    /** Parses the value of the {@code hold} parameter. Throws IllegalArgumentException if it is malformed. */
     static List<Ticket> parseAll(String text) {
         if (text.isEmpty()) {
             return List.of();

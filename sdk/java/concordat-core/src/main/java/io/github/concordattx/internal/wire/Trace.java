@@ -4,7 +4,7 @@ import io.github.concordattx.Tracing;
 import io.github.concordattx.Transport;
 import java.util.Map;
 
-/** The span of a transaction or request, and the headers that name it as the parent. */
+/** The span of a transaction or request, with the headers that propagate it to other processes. */
 public record Trace(Tracing tracing, Tracing.Span span, Map<String, String> ownHeaders) {
     public static final Trace NONE = start(Tracing.none(), "", null);
 
@@ -13,13 +13,17 @@ public record Trace(Tracing tracing, Tracing.Span span, Map<String, String> ownH
         return new Trace(tracing, span, span.call(tracing::headers));
     }
 
-    /** Returns the headers for a call. A thread that has the transaction but no span still joins the trace. */
+    /** Returns the trace headers for a call. Falls back to this span if the calling thread has no current span. */
     public Map<String, String> headers() {
         Map<String, String> current = tracing.headers();
         return current.isEmpty() ? ownHeaders : current;
     }
 
-    /** The failure is a word of the report, or null. A transaction that commits after a retry has one too. */
+    /**
+     * Ends the span.
+     *
+     * @param failure the kind of the latest failure, such as DEADLOCK, or null. It is set even if a retry committed
+     */
     public void end(String failure, boolean failed) {
         if (failure != null) {
             span.attribute("concordat.failure", failure);

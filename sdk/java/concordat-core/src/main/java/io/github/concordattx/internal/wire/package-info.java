@@ -1,7 +1,7 @@
 /**
- * What callers and services tell each other and the application. {@code Signing} signs and verifies a header, and
- * {@code RunState} collects the failures of a request.
+ * Defines the headers that callers and services exchange, and the failures that they report. {@code Signing} signs and
+ * verifies headers, and {@code RunState} records a request's failures.
  *
- * <p>The rules are in {@code docs/design/libraries/wire.md}.
+ * <p>See {@code docs/design/libraries/wire.md} for the specification.
  */
 package io.github.concordattx.internal.wire;

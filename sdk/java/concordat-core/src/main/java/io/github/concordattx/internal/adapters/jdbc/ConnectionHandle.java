@@ -21,8 +21,8 @@ import java.sql.Wrapper;
 import java.util.regex.Pattern;
 
 /**
- * A connection as the application sees it. Each call goes to the branch of the thread's request, or outside a run to
- * a connection of its own. Its {@link Handle} has what it remembers in between.
+ * The JDBC connection proxy given to the application. Inside a run, it routes each method to the current request's
+ * branch. Outside a run, it uses an ordinary pooled connection. State that outlives a run is kept in a {@link Handle}.
  */
 public final class ConnectionHandle implements InvocationHandler {
     private static final Pattern SETTING =
@@ -32,7 +32,7 @@ public final class ConnectionHandle implements InvocationHandler {
 
     private final Handle handle;
     private final boolean strict;
-    /** Both are null outside a run. */
+    /** This connection's session in the branch of {@code owner}. Both fields are null outside a run. */
     private Session session;
 
     private Request owner;
@@ -42,7 +42,10 @@ public final class ConnectionHandle implements InvocationHandler {
         this.strict = strict;
     }
 
-    /** Returns a connection for the application. A strict one refuses statements that may have lost their transaction. */
+    /**
+     * Opens a connection for the application. In strict mode, it rejects statements that are neither in a run nor
+     * marked as outside work.
+     */
     public static Connection open(Pool pool, boolean strict) throws SQLException {
         Context context = Context.current();
         if (context != null && context.joined() && IdGenerators.isCalling(pool, context.request().classLoader)) {
@@ -52,7 +55,7 @@ public final class ConnectionHandle implements InvocationHandler {
             return new ConnectionHandle(new Handle(pool, null), strict).connect();
         }
 
-        // A router over wrapped pools needs nothing more.
+        // A routing data source whose target pools are already wrapped needs no second proxy.
         Connection connection = pool.dataSource.getConnection();
         return Pool.isWrapped(connection)
                 ? connection
@@ -75,7 +78,7 @@ public final class ConnectionHandle implements InvocationHandler {
         return handle.owns(connection);
     }
 
-    /** Returns the session that this call belongs to, or null if it is outside a run. */
+    /** Returns the session to use for the current JDBC call, or null outside a run. */
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
@@ -157,7 +160,10 @@ public final class ConnectionHandle implements InvocationHandler {
         return result;
     }
 
-    /** Every statement outside a run passes here, so only a suspicious text is parsed. */
+    /**
+     * Tracks transactions and setting changes outside a run. This is called for every statement, so it parses only SQL
+     * that looks as if it might change a setting.
+     */
     void beforeStatementOutside(String sql) {
         checkUseOutsideRun();
         handle.setInOwnTransaction(!handle.autoCommit());

@@ -20,11 +20,12 @@ import java.util.Set;
 import java.util.UUID;
 
 /**
- * A prepared statement that may become the first of its branch. Its text is fixed, so a substitute that starts with the
- * begin takes its place for one execution. Any call before that, except to bind an immutable value, rules that out.
+ * Saves a round trip by sending a branch's begin together with its first prepared statement. The SQL of a prepared
+ * statement cannot change, so for one execution this class substitutes another statement, whose SQL is prefixed with
+ * the begin. The optimization applies only if the application has done nothing but bind immutable values.
  */
 final class FirstStatement {
-    /** Leaves room for the begin's parameters under the limit of every driver version. */
+    /** Low enough to leave room for the begin's parameters within the limit of every driver version. */
     private static final int MAX_PARAMETERS = 32_000;
 
     private static final Set<String> RESULT_GETTERS =
@@ -38,7 +39,7 @@ final class FirstStatement {
     private final Map<Integer, Binding> bindings = new HashMap<>();
 
     private boolean onlyBound = true;
-    /** Null unless it has had the latest execution. Another thread may cancel it. */
+    /** The combined statement if the latest execution used it, or null. Another thread may cancel it. */
     private volatile PreparedStatement substitute;
 
     FirstStatement(Session session, Statement original, String sql) {
@@ -47,10 +48,10 @@ final class FirstStatement {
         this.sql = sql;
     }
 
-    /** Passes a call of the application to the statement that it concerns. */
+    /** Forwards a JDBC call to either the original statement or its substitute. */
     Object call(Method method, Object[] args) throws SQLException {
         boolean wasOnlyBound = onlyBound;
-        onlyBound = false; // also if the call fails
+        onlyBound = false; // Cleared first, in case the call throws.
         Object result = Proxies.call(target(method.getName()), method, args);
 
         if (wasOnlyBound && bindsImmutableValue(method, args)) {
@@ -92,7 +93,7 @@ final class FirstStatement {
                 || value.getClass().getPackageName().equals("java.time");
     }
 
-    /** Turns the call of an execute method without arguments into a {@link BeginCarrier}, if it qualifies. */
+    /** Wraps a no-argument execute call in a {@link BeginCarrier} if the statement is eligible. */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
         boolean qualifies = onlyBound && isSingleAndFullyBound() && onlyCounts(method, text) && hasDefaultOptions();
@@ -107,19 +108,25 @@ final class FirstStatement {
         };
     }
 
-    /** Like the next method, this also searches literals and comments. A false match only costs a round trip. */
+    /**
+     * Checks for a single statement with all parameters bound. Like {@link #onlyCounts}, it also matches characters
+     * inside literals and comments, but a false match only costs a round trip.
+     */
     private boolean isSingleAndFullyBound() {
         long placeholders = sql.chars().filter(c -> c == '?').count();
         return !sql.contains(";") && placeholders == bindings.size() && placeholders <= MAX_PARAMETERS;
     }
 
-    /** A result set would tie the two statements together, as with closeOnCompletion. */
+    /**
+     * Checks that the statement returns only an update count. A result set would couple the lifetimes of the original
+     * and the substitute, for example through closeOnCompletion.
+     */
     private boolean onlyCounts(String method, SqlText text) {
         boolean mayReturnRows = sql.toLowerCase(Locale.ROOT).contains("returning");
         return text.onlyChangesRows() && !mayReturnRows && !method.equals("executeQuery");
     }
 
-    /** The driver's properties can set these two, which would also apply to the begin. */
+    /** Checks that no driver property has set a query timeout or fetch size, which would also apply to the begin. */
     private boolean hasDefaultOptions() throws SQLException {
         return !original.isClosed() && original.getQueryTimeout() == 0 && original.getFetchSize() == 0;
     }

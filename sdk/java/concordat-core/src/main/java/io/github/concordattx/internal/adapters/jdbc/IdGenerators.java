@@ -7,21 +7,23 @@ import java.util.Map;
 import java.util.WeakHashMap;
 
 /**
- * Recognizes the id generators that reserve a block of ids in a table, on a connection of their own, and keep it in
- * memory. That must commit alone, like a sequence: after a rollback, the same ids would be handed out again.
+ * Recognizes id generators that use a separate connection to reserve a block of ids in a table, and then cache the
+ * block in memory. Like a sequence, the reservation must commit outside the transaction. If it were rolled back, the
+ * same ids would be handed out twice.
  *
- * <p>They take that connection from the application's data source, and offer no hook, so only the stack tells it apart.
+ * <p>These generators use the application's data source and offer no hook, so they can be recognized only by inspecting
+ * the call stack.
  */
 final class IdGenerators {
     /** A public type since Hibernate 6.2. */
     private static final Generator HIBERNATE =
             new Generator("org.hibernate.resource.transaction.spi.IsolationDelegate");
 
-    /** Every application with Spring's JDBC support has this type, but its SQL cannot run in PostgreSQL. */
+    /** This type is present wherever Spring JDBC is, but its SQL cannot run on PostgreSQL. */
     private static final Generator SPRING_FOR_MYSQL =
             new Generator("org.springframework.jdbc.support.incrementer.MySQLMaxValueIncrementer");
 
-    /** Enough for several layers of proxies between the generator and the pool. */
+    /** The number of stack frames to inspect, enough for several proxies between the generator and the pool. */
     private static final int DEPTH = 48;
 
     private static final StackWalker STACK = StackWalker.getInstance(StackWalker.Option.RETAIN_CLASS_REFERENCE);
@@ -36,14 +38,18 @@ final class IdGenerators {
 
     private IdGenerators() {}
 
-    /** The class loader is the context class loader of the thread that has begun the request. */
+    /**
+     * Returns whether an id generator is requesting the connection.
+     *
+     * @param ofRequest the context class loader of the thread that began the request
+     */
     static boolean isCalling(Pool pool, ClassLoader ofRequest) {
         return mayBeCalling(pool, ofRequest)
                 && STACK.walk(
                         frames -> frames.limit(DEPTH).anyMatch(frame -> IS_GENERATOR.get(frame.getDeclaringClass())));
     }
 
-    /** Walking the stack is slow, so an application skips it unless it has a generator that can use this pool. */
+    /** Returns whether the class path contains a generator that could use this pool. This avoids slow stack walks. */
     static boolean mayBeCalling(Pool pool, ClassLoader ofRequest) {
         return HIBERNATE.isPresent(ofRequest) || (!pool.isKnownAsPostgres() && SPRING_FOR_MYSQL.isPresent(ofRequest));
     }
@@ -58,9 +64,10 @@ final class IdGenerators {
         }
 
         /**
-         * A container may share the library among applications that bring their own frameworks. It then names the running
-         * one's class loader in the thread, but not in a thread of the JDK's common pool, to which the request may have
-         * propagated itself.
+         * Looks for the type in the class loaders of the library, the request and the current thread. A container may
+         * share this library among applications that bundle their own frameworks. It sets the context class loader on
+         * its own threads, but the request may have been propagated to the JDK's common pool, where that loader is not
+         * set.
          */
         boolean isPresent(ClassLoader ofRequest) {
             return found.computeIfAbsent(IdGenerators.class.getClassLoader(), this::isIn)

@@ -7,11 +7,11 @@ import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.sql.SQLException;
 
-/** The reflection behind the handles. A proxy also covers the methods that later versions of JDBC add. */
+/** Reflection helpers for the JDBC wrappers. Dynamic proxies also cover methods added by future JDBC versions. */
 final class Proxies {
     private Proxies() {}
 
-    /** Returns a proxy with its own identity, which throws the library's exceptions as JDBC's. */
+    /** Creates a proxy that uses identity equality and converts the library's exceptions to {@link SQLException}. */
     @SuppressWarnings("ReferenceEquality")
     static <T> T create(Class<T> type, InvocationHandler handler) {
         InvocationHandler outer = (self, method, args) -> {
@@ -28,7 +28,7 @@ final class Proxies {
         return type.cast(Proxy.newProxyInstance(Proxies.class.getClassLoader(), new Class<?>[] {type}, outer));
     }
 
-    /** Keeps the SQLSTATE and the code of the database's error, by which frameworks translate it. */
+    /** Converts an exception, preserving the SQLSTATE and vendor code that frameworks use to translate it. */
     static SQLException toSql(ConcordatException e) {
         return e.getCause() instanceof SQLException cause
                 ? new SQLException(e.getMessage(), cause.getSQLState(), cause.getErrorCode(), e)

@@ -18,24 +18,24 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 
-/** A statement of a {@link ConnectionHandle}. It passes everything that reaches the database through the session. */
+/** The proxy for a statement of a {@link ConnectionHandle}. It routes all database access through the session. */
 final class StatementHandle implements InvocationHandler {
     private static final Set<String> MOVES = Set.of("next", "previous", "first", "last", "absolute", "relative");
 
     private final ConnectionHandle handle;
-    /** Null if the statement was created outside a run, on the connection. */
+    /** The session that created the statement, or null if it was created outside a run, on {@code connection}. */
     private final Session origin;
 
     private final Connection connection;
     private final Statement statement;
     private final String prepared;
-    /** Null unless the statement may carry the begin of its branch. */
+    /** Non-null only if the statement may be sent together with its branch's begin. */
     private final FirstStatement first;
-    /** The values that may name a setting or its scope, by their index. */
+    /** Bound values by parameter index. They may supply a setting's name or scope, as in set_config(?, ?, ?). */
     private final Map<Integer, String> parameters = new HashMap<>();
 
     private final List<String> batch = new ArrayList<>();
-    /** The text that was executed last. */
+    /** The most recently executed SQL. */
     private SqlText text;
 
     StatementHandle(
@@ -119,7 +119,7 @@ final class StatementHandle implements InvocationHandler {
     private Object bind(String setter, int index, Object value, Work<Object, SQLException> driver) throws SQLException {
         parameters.put(index, value instanceof String || value instanceof Boolean ? value.toString() : null);
 
-        // PostgreSQL's driver writes a large object when it is bound, so that must already be inside the transaction.
+        // The PostgreSQL driver writes a large object as soon as it is bound, so binding counts as a write.
         boolean largeObject = setter.endsWith("lob") || value instanceof Blob || value instanceof Clob;
         return largeObject ? origin.execute(SqlText.of(SqlText.Trait.WRITE), null, driver) : driver.call();
     }
@@ -128,7 +128,10 @@ final class StatementHandle implements InvocationHandler {
         return origin.fetch(text != null ? text : SqlText.of(), statement, driver);
     }
 
-    /** Closing reads the rest of a streamed result, and frameworks ignore its errors. */
+    /**
+     * Closes a statement or result set, and fails the run on error. Closing reads the rest of a streamed result, which
+     * can fail, and frameworks ignore such errors.
+     */
     private Object close(Work<Object, SQLException> driver) throws SQLException {
         try {
             return driver.call();

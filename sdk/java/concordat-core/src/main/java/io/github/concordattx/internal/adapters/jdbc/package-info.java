@@ -1,5 +1,5 @@
 /**
- * The proxies behind {@code ConcordatDataSource}, which pass JDBC's methods to the thread's request, or else to the
- * pool.
+ * The JDBC proxies behind {@code ConcordatDataSource}. They route calls to the current request's branch inside a run,
+ * and to the underlying pool otherwise.
  */
 package io.github.concordattx.internal.adapters.jdbc;

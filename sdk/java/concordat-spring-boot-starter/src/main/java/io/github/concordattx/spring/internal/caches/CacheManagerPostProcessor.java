@@ -19,7 +19,10 @@ import org.springframework.objenesis.SpringObjenesis;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ConcurrentReferenceHashMap;
 
-/** Makes every cache a {@link TransactionalCache} for code in a run, also one that a bean has looked up at its start. */
+/**
+ * Proxies every cache so that it acts as a {@link TransactionalCache} inside a run. The proxy decides on each
+ * operation, so this also works for caches that a bean looked up at startup.
+ */
 public final class CacheManagerPostProcessor implements BeanPostProcessor {
     private final Map<Cache, Cache> proxies = new ConcurrentReferenceHashMap<>();
     private final PendingEvictions pending = new PendingEvictions();
@@ -67,7 +70,10 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
         return a == b;
     }
 
-    /** Metrics and applications cast a cache to its class. ProxyFactory would warn about the final getters of each. */
+    /**
+     * Creates a subclass proxy where possible, because metrics and applications downcast caches. This avoids
+     * ProxyFactory, which would log warnings about each cache's final getters.
+     */
     private static Cache proxy(Cache cache, InvocationHandler handler) {
         Class<?>[] interfaces = {Cache.class, BeanProxies.Intercepted.class};
         if (Modifier.isFinal(cache.getClass().getModifiers()) || cache instanceof Factory) {

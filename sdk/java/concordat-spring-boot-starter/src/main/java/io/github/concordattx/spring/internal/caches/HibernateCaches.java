@@ -22,15 +22,15 @@ import org.springframework.aop.support.AopUtils;
 import org.springframework.util.ClassUtils;
 
 /**
- * Keeps the work of a run out of Hibernate's second-level cache and query cache, which Hibernate would update at the
- * local commit. It is public only for {@link ServiceLoader}.
+ * Keeps a run's uncommitted data out of Hibernate's second-level and query caches, which Hibernate would update at the
+ * local commit. This class is public only for {@link ServiceLoader}.
  *
- * <p>The rule is that of {@link TransactionalCache}: an update becomes an eviction, which is repeated after the outcome.
- * But a run never reads or fills these caches. Asking the database whether the run has written, for each entity, would
- * cost more than the cache saves.
+ * <p>As in {@link TransactionalCache}, an update becomes an eviction, which is repeated once the outcome is known.
+ * Unlike Spring's caches, these are never read or populated inside a run: asking the database for each entity whether
+ * the run has written would cost more than the cache saves.
  *
- * <p>The proxies sit on the interfaces between Hibernate and its cache provider. They match methods by name, so that
- * one jar serves Hibernate 6 and 7.
+ * <p>The proxies wrap the interfaces between Hibernate and its cache provider. They match methods by name, so that one
+ * jar supports Hibernate 6 and 7.
  */
 public final class HibernateCaches implements ServiceContributor {
     @Override
@@ -50,7 +50,7 @@ public final class HibernateCaches implements ServiceContributor {
             public RegionFactory initiateService(Map<String, Object> settings, ServiceRegistryImplementor services) {
                 RegionFactory factory = (RegionFactory) standard.initiateService(settings, services);
 
-                // Hibernate recognizes this one by its class, which a proxy would not have.
+                // Hibernate detects the no-op factory by its class, so it must not be proxied.
                 return factory instanceof NoCachingRegionFactory ? factory : wrapFactory(factory);
             }
         });
@@ -84,7 +84,7 @@ public final class HibernateCaches implements ServiceContributor {
         });
     }
 
-    /** Wraps the access to the entities, collections or natural ids of one type. */
+    /** Wraps the cache access strategy for one type of entity, collection or natural id. */
     private static CachedDomainDataAccess wrapAccess(CachedDomainDataAccess access, OpenChanges changes) {
         return proxy(access, (method, args, original) -> {
             if (!Concordat.inTransaction()) {
@@ -96,7 +96,7 @@ public final class HibernateCaches implements ServiceContributor {
                 };
             }
 
-            // Hibernate locks a key or the region before it changes rows, so the later steps have nothing left to do.
+            // Hibernate locks a key or region before changing rows. Evict at that point, and ignore the later updates.
             return switch (method) {
                 case "lockItem", "remove" -> evict(changes, args[1], () -> access.evict(args[1]));
                 case "evict" -> evict(changes, args[0], () -> access.evict(args[0]));
@@ -109,8 +109,9 @@ public final class HibernateCaches implements ServiceContributor {
     }
 
     /**
-     * A transaction whose snapshot is older than a run's commit reads the old row, also after the eviction. Hibernate
-     * would refuse that row by the time of its own unlock, but a run takes no lock.
+     * Caches a loaded row unless it may be stale. A transaction whose snapshot predates a run's commit still reads the
+     * old row after the eviction. Hibernate normally rejects such a row by comparing it with the unlock timestamp, but
+     * runs take no cache locks.
      */
     private static Object putIfCurrent(
             CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)
@@ -130,7 +131,7 @@ public final class HibernateCaches implements ServiceContributor {
         return stored;
     }
 
-    /** Returns null, which also stands for no lock. */
+    /** Evicts now and again after the outcome. Returns null, which Hibernate also accepts as "no lock". */
     private static Object evict(OpenChanges changes, Object key, Runnable eviction) {
         changes.add(key, eviction);
         eviction.run();
@@ -144,7 +145,7 @@ public final class HibernateCaches implements ServiceContributor {
         });
     }
 
-    /** This region has the time of each table's last change. A cached query counts only if it is newer. */
+    /** Wraps the region that records when each table last changed. Only query results newer than that are valid. */
     private static TimestampsRegion wrapTimestamps(TimestampsRegion region, RegionFactory clock) {
         OpenChanges tables = new OpenChanges(clock::nextTimestamp);
 

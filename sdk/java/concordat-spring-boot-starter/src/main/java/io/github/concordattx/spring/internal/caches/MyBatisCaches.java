@@ -12,8 +12,8 @@ import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.util.Assert;
 
 /**
- * Refuses the second-level cache of MyBatis, which is filled and cleared at the local commit. The library cannot delay
- * that: a statement keeps its cache in a private field, and nested selects bypass all plugins.
+ * Rejects MyBatis's second-level cache, which is populated and cleared at the local commit. The library cannot defer
+ * that to the global commit, because statements keep their cache in a private field and nested selects bypass plugins.
  */
 public final class MyBatisCaches implements Interceptor {
     private final Configuration configuration;
@@ -22,7 +22,7 @@ public final class MyBatisCaches implements Interceptor {
         this.configuration = configuration;
     }
 
-    /** Throws IllegalStateException if a factory has a cache for a data source that takes part. */
+    /** Throws IllegalStateException if any session factory caches data from a data source that takes part. */
     public static void refuse(ListableBeanFactory beans, Predicate<DataSource> takesPart) {
         for (SqlSessionFactory factory :
                 beans.getBeansOfType(SqlSessionFactory.class).values()) {
@@ -47,7 +47,7 @@ public final class MyBatisCaches implements Interceptor {
                 + " and use Spring's cache";
     }
 
-    /** A lazy mapper brings its cache after the start. So each session of a run checks again. */
+    /** Repeats the check for each session in a run, because a lazily loaded mapper can add a cache after startup. */
     @Override
     public Object plugin(Object target) {
         if (target instanceof Executor && Concordat.inTransaction() && hasCache()) {

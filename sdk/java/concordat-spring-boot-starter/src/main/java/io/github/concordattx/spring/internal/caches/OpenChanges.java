@@ -8,33 +8,33 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
 
 /**
- * The keys of one cache whose rows a run has changed, and whose outcome this process does not know yet. Until it does,
- * a cached value may be outdated, because a service learns of the commit later than its caller.
+ * Tracks the keys in one cache whose rows were changed by runs with a still unknown outcome. Cached values for these
+ * keys may already be stale, because a service learns of a commit later than its caller does.
  */
 final class OpenChanges {
-    /** Stands for all keys. */
+    /** A wildcard that matches every key. */
     static final Object ALL = new Object();
 
     private final Map<Object, Integer> counts = new ConcurrentHashMap<>();
     private final LongSupplier clock;
-    /** When the latest change got its outcome. One time for all keys needs no memory for those of the past. */
+    /** When the most recent change completed. One shared timestamp avoids having to remember every past key. */
     private final AtomicLong lastOutcome = new AtomicLong(Long.MIN_VALUE);
 
     OpenChanges(LongSupplier clock) {
         this.clock = clock;
     }
 
-    /** Adds a key until the current run has an outcome, and calls the invalidation just before it removes the key. */
+    /** Tracks a key until the current run completes, and then runs the invalidation before removing the key. */
     void add(Object key, Runnable invalidation) {
         counts.merge(key, 1, Integer::sum);
         try {
             Concordat.afterCompletion(outcome -> {
                 lastOutcome.accumulateAndGet(clock.getAsLong(), Math::max);
-                invalidation.run(); // If it fails, the key stays, and is never served from the cache again.
+                invalidation.run(); // If this throws, the key remains tracked and is never served from the cache again.
                 remove(key);
             });
         } catch (ConcordatException requestTakesNoMoreWork) {
-            remove(key); // It cannot change the row either. Hibernate also gets here while it rolls back.
+            remove(key); // The request can no longer change the row. This also happens during Hibernate's rollback.
         }
     }
 
@@ -46,8 +46,9 @@ final class OpenChanges {
         return counts.containsKey(key) || counts.containsKey(ALL);
     }
 
-    /** Reports whether a transaction that began at this time of the clock may have read an outdated row. */
+    /** Returns whether a transaction that began at the given timestamp may have read a stale row. */
     boolean mayBeOutdated(Object key, long begun) {
-        return contains(key) || begun <= lastOutcome.get(); // in this order, because a key is removed last
+        // The order matters: completion updates lastOutcome first, and removes the key last.
+        return contains(key) || begun <= lastOutcome.get();
     }
 }

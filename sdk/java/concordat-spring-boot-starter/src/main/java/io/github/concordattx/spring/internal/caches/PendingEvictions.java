@@ -7,9 +7,11 @@ import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.cache.Cache;
 
 /**
- * The evictions of runs whose outcome is open. Until the commit, other requests read the old row and may cache it
- * again. So each eviction is repeated after the outcome. A service learns that a little later than its caller, whose
- * next read must see the commit; so until then, the eviction is also repeated before each use of the cache.
+ * Repeats a run's cache evictions until its outcome is known.
+ *
+ * <p>Before the commit, other requests still read the old row and may cache it again, so each eviction is repeated when
+ * the run completes. A service learns the outcome slightly later than its caller, whose next read must see the commit.
+ * To close that gap, pending evictions are also repeated before every use of the cache.
  */
 final class PendingEvictions {
     private final Map<String, Map<Object, Runnable>> byCache = new ConcurrentHashMap<>();

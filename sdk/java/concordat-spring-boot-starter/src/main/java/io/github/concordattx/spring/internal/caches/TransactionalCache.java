@@ -9,14 +9,14 @@ import org.springframework.cache.Cache;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * A cache as a run sees it. Once the request has written, it neither reads the cache, which lacks its changes, nor
- * fills it, which would publish them before the commit. An update then becomes an eviction. The same holds after an
- * earlier call that a service holds open, whose writes the request may read.
+ * The view of a Spring cache from inside a run. Once the request has written, it bypasses the cache: reading would miss
+ * its own changes, and populating would publish them before the commit. Updates then become evictions. The same applies
+ * after an earlier held call, whose uncommitted writes this request may see.
  */
 final class TransactionalCache implements Cache {
     private final Cache target;
     private final PendingEvictions pending;
-    /** The key of this thread's last miss. A put for it stores what was read, and does not announce a change. */
+    /** The key of this thread's last cache miss. A put for that key caches a loaded value, and is not an update. */
     private static final ThreadLocal<Object> MISSED = new ThreadLocal<>();
 
     TransactionalCache(Cache target, PendingEvictions pending) {
@@ -28,7 +28,9 @@ final class TransactionalCache implements Cache {
         return !Concordat.mustBypassCaches();
     }
 
-    /** In a local transaction, a value may have changes that the ORM has not written yet. */
+    /**
+     * Returns whether a value may be cached. In a read-write local transaction, it may contain unflushed ORM changes.
+     */
     private static boolean mayFill() {
         boolean mayHaveUnflushedChanges = SpringHook.TRANSACTIONS
                 && TransactionSynchronizationManager.isActualTransactionActive()
@@ -62,7 +64,7 @@ final class TransactionalCache implements Cache {
         return lookUp(key, () -> target.get(key, type));
     }
 
-    /** The target must not call the loader, because only afterwards is it known whether the loader has written. */
+    /** Calls the loader here instead of in the target cache, because its result must not be cached if it writes. */
     @Override
     @SuppressWarnings("unchecked")
     public <T> T get(Object key, Callable<T> loader) {

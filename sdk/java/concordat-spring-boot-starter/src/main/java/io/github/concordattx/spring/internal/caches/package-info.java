@@ -1,4 +1,2 @@
-/**
- * The caches of Spring, Hibernate and MyBatis keep nothing that has not committed.
- */
+/** Keeps uncommitted data out of the Spring, Hibernate and MyBatis caches. */
 package io.github.concordattx.spring.internal.caches;

@@ -31,7 +31,10 @@ import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ConcurrentReferenceHashMap;
 
-/** Wraps the pools among and behind the data source beans. Routers and decorators stay in front of the wrappers. */
+/**
+ * Wraps connection pools in {@link ConcordatDataSource}, whether they are beans themselves or the targets of a routing
+ * or decorating bean. Routers and decorators remain in front of the wrappers.
+ */
 public final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
     private static final boolean DYNAMIC_DATASOURCE =
             ClassPath.has("com.baomidou.dynamic.datasource.DynamicRoutingDataSource");
@@ -40,7 +43,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
     private final ConcordatProperties properties;
     private final ConfigurableListableBeanFactory beans;
     private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
-    /** Migrations and schema checks run before this is set, also on a strict data source. */
+    /** Whether startup has finished. Strict mode is off until then, so that migrations and schema checks can run. */
     private volatile boolean started;
 
     public DataSourcePostProcessor(ConcordatProperties properties, ConfigurableListableBeanFactory beans) {
@@ -54,7 +57,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
                 "Concordat does not know this version of Hibernate; use 6.6 or 7");
     }
 
-    /** Precedes the post-processors that decorate data sources for logging or tracing, and so sees the pool itself. */
+    /** Runs before the post-processors that add logging or tracing decorators, so that it sees the actual pool. */
     @Override
     public int getOrder() {
         return LOWEST_PRECEDENCE;
@@ -96,8 +99,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             return source;
         }
 
-        // A router may have a pool that no transaction uses, and no property can exclude only that one. A pool that
-        // cannot take part is refused at its first use in a run instead.
+        // Do not check routed pools at startup. A router may include an unsupported pool that no transaction uses, and
+        // no property can exclude just that pool. It is rejected on its first use in a run instead.
         UnaryOperator<DataSource> wrapRouted = target -> wrap(target, options, false);
         UnaryOperator<DataSource> wrapDecorated = target -> wrap(target, options, checksDriver && !started);
         DataSource delegate = ClassPath.SPRING_JDBC ? Delegates.wrapTargets(source, wrapDecorated, wrapRouted) : null;
@@ -123,7 +126,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         });
     }
 
-    /** Returns a proxy that takes each connection from the data source that is chosen at that moment. */
+    /** Returns a proxy that asks {@code choice} for a data source on every getConnection call. */
     private static DataSource redirect(DataSource source, Supplier<DataSource> choice) {
         return BeanProxies.intercept(source, "getConnection", call -> {
             Method method = ClassUtils.getMethodIfAvailable(
@@ -138,9 +141,9 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         });
     }
 
-    /** Spring's data sources that have no connections of their own. */
+    /** Handles Spring's delegating and routing data sources, which have no connections of their own. */
     private static final class Delegates {
-        /** Returns null for any other data source. */
+        /** Wraps the targets of a delegating or routing data source. Returns null for any other kind. */
         static DataSource wrapTargets(
                 DataSource source, UnaryOperator<DataSource> wrapDecorated, UnaryOperator<DataSource> wrapRouted) {
             if (source instanceof DelegatingDataSource decorator && decorator.getTargetDataSource() != null) {
@@ -157,7 +160,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
 
             Routers.register(source);
 
-            // Tenants come and go, so a target is wrapped when it is chosen. The router's own map stays as it is.
+            // Tenants can be added at run time, so wrap each target on first use. The router's own map is unchanged.
             Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
             return redirect(source, () -> wrapped.computeIfAbsent(Routers.target(source), wrapRouted));
         }

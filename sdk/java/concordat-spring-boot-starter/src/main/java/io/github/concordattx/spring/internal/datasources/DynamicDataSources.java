@@ -9,11 +9,11 @@ import java.util.function.UnaryOperator;
 import javax.sql.DataSource;
 import org.springframework.util.ConcurrentReferenceHashMap;
 
-/** Wraps the pools behind the router of dynamic-datasource. They come from its properties, and are no beans. */
+/** Wraps the pools behind the dynamic-datasource library's router, which creates them from properties, not as beans. */
 final class DynamicDataSources {
     private final DynamicRoutingDataSource router;
     private final UnaryOperator<DataSource> wrap;
-    /** A pool may also be in a group. Two wrappers would give a request two branches in its database. */
+    /** One wrapper per pool, even if it also appears in a group. Two would create two branches in one database. */
     private final Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
 
     private DynamicDataSources(DynamicRoutingDataSource router, UnaryOperator<DataSource> wrap) {
@@ -21,7 +21,9 @@ final class DynamicDataSources {
         this.wrap = wrap;
     }
 
-    /** Returns null for any other data source, and for a subclass that may choose a pool of its own. */
+    /**
+     * Wraps the router's pools. Returns null for any other class, including subclasses, which may route differently.
+     */
     static DataSource wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
         if (source.getClass() != DynamicRoutingDataSource.class) {
             return null;
@@ -31,7 +33,7 @@ final class DynamicDataSources {
         pools.wrapAll();
         return BeanProxies.intercept(source, "getConnection", call -> {
             if (Concordat.inTransaction()) {
-                pools.wrapAll(); // Tenants come and go.
+                pools.wrapAll(); // Pools can be added at run time, for example for new tenants.
             }
             return call.proceed();
         });

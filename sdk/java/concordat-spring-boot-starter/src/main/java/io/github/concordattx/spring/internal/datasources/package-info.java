@@ -1,4 +1,2 @@
-/**
- * The pools among and behind the data source beans are wrapped.
- */
+/** Wraps the application's connection pools, including those behind routing and decorating data sources. */
 package io.github.concordattx.spring.internal.datasources;

@@ -16,10 +16,13 @@ import org.springframework.web.servlet.HandlerExceptionResolver;
 import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.servlet.mvc.method.annotation.ResponseBodyAdvice;
 
-/** Tells the filter how a controller has ended, which its response alone does not show. It changes no response. */
+/**
+ * Tells the filter whether a controller returned or threw an exception, which the response alone does not reveal. It
+ * never modifies the response.
+ */
 @ControllerAdvice
 final class MvcObserver implements HandlerExceptionResolver, ResponseBodyAdvice<Object>, PriorityOrdered {
-    /** It must see an exception before an {@code @ExceptionHandler} turns it into a success. */
+    /** Runs first, to see an exception before an {@code @ExceptionHandler} turns it into a successful response. */
     @Override
     public int getOrder() {
         return HIGHEST_PRECEDENCE;

@@ -22,10 +22,10 @@ import org.springframework.context.event.ContextClosedEvent;
 import org.springframework.core.Ordered;
 import org.springframework.util.AntPathMatcher;
 
-/** Gives the service and its routes to Dubbo and gRPC. */
+/** Configures the Dubbo and gRPC adapters with the application's service and routes. */
 @Configuration(proxyBeanMethods = false)
 final class RpcConfiguration {
-    /** A method is a route with the method POST. Spring's PathPattern is in spring-web, which a provider may lack. */
+    /** Matches RPC methods as POST routes. This avoids PathPattern, because a provider may not have spring-web. */
     private static Function<String, Route> routes(ConcordatProperties properties) {
         Map<String, Route> rules = new LinkedHashMap<>();
         for (ConcordatProperties.RouteOverride entry : properties.routes()) {
@@ -58,10 +58,10 @@ final class RpcConfiguration {
     private record DubboLifecycle(ConfigurableListableBeanFactory beans, ConcordatProperties properties)
             implements SmartInitializingSingleton, ApplicationListener<ContextClosedEvent>, Ordered {
 
-        /** Dubbo exports its providers after this, when the context is refreshed. */
+        /** Configures the filters before the context refresh, at which Dubbo exports its providers. */
         @Override
         public void afterSingletonsInstantiated() {
-            // The bean is missing if Dubbo is only on the class path.
+            // The bean is missing if Dubbo is on the class path but not in use.
             beans.getBeanProvider(ApplicationModel.class).ifAvailable(application -> {
                 ConcordatDubbo.exclude(application, properties.excludedClients());
                 if (hasProviders()) {
@@ -74,7 +74,7 @@ final class RpcConfiguration {
             return beans.getBeanNamesForType(ServiceConfig.class, true, false).length > 0;
         }
 
-        /** Dubbo stops at this event, before any lifecycle bean does. Holds can finish only until then. */
+        /** Drains the holds. Dubbo shuts down on this event, before any lifecycle bean, so this is the last chance. */
         @Override
         public void onApplicationEvent(ContextClosedEvent event) {
             if (beans.equals(event.getApplicationContext().getAutowireCapableBeanFactory()) && hasProviders()) {
@@ -92,7 +92,7 @@ final class RpcConfiguration {
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(name = "io.grpc.ServerInterceptor")
     static final class Grpc {
-        /** Many libraries bring gRPC along. So nothing happens unless the application asks for this bean. */
+        /** This bean is lazy because gRPC is often on the class path only as a transitive dependency. */
         @Bean
         @Lazy
         @ConditionalOnMissingBean

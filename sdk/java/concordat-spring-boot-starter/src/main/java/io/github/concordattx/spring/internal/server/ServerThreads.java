@@ -4,7 +4,7 @@ import java.util.stream.Stream;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.core.env.Environment;
 
-/** Finds how many requests the embedded server can run at once. Each held transaction reserves one of these threads. */
+/** Determines how many requests the embedded server can handle concurrently. Each hold reserves one of its threads. */
 public final class ServerThreads {
     private static final int DEFAULT = 200;
     private static final int FIRST_JAVA_WITH_VIRTUAL_THREADS = 21;

@@ -18,13 +18,13 @@ import org.springframework.core.SpringProperties;
 import org.springframework.core.env.Environment;
 import org.springframework.util.StringUtils;
 
-/** The one service of an application, which its servlet container, Dubbo and gRPC share. */
+/** Creates the application's single {@link Service}, which the servlet container, Dubbo and gRPC share. */
 @Configuration(proxyBeanMethods = false)
 @Import(RpcConfiguration.class)
 public final class ServiceConfiguration {
     private static final int MAX_NAME = 64;
 
-    /** It is created only for a server. So a run that serves nothing, such as a migration, needs no signing key. */
+    /** This bean is lazy, so that a process that serves no requests, such as a migration, needs no signing key. */
     @Bean
     @Lazy
     @ConditionalOnMissingBean
@@ -48,18 +48,18 @@ public final class ServiceConfiguration {
         return service.build();
     }
 
-    /** A build step creates the beans and exits, to fill an archive of classes. It serves no request. */
+    /** Detects a build-time training run, which creates the beans to populate a class archive and then exits. */
     private static boolean isTrainingRun() {
         return "onRefresh".equalsIgnoreCase(SpringProperties.getProperty(DefaultLifecycleProcessor.EXIT_PROPERTY_NAME));
     }
 
-    /** Spring allows any name, and installing the starter must not keep an application from starting. */
+    /** Derives a valid service name. Spring allows any application name, so sanitize it instead of failing startup. */
     public static String applicationName(Environment environment) {
         String name = environment.getProperty("spring.application.name", "").replaceAll("[^A-Za-z0-9._-]", "-");
         return name.isEmpty() ? null : name.substring(0, Math.min(name.length(), MAX_NAME));
     }
 
-    /** Held transactions can finish only while the web server still accepts requests. */
+    /** Drains the holds before the web server stops, because they can finish only while it accepts requests. */
     @Bean
     SmartLifecycle concordatDrain(ConfigurableListableBeanFactory beans, ConcordatProperties properties) {
         return new AtStop(
@@ -68,7 +68,7 @@ public final class ServiceConfiguration {
                         beans, service -> service.drain(properties.service().drainTimeout())));
     }
 
-    /** After-commit callbacks are awaited after the web server has stopped, and before executors and pools do. */
+    /** Waits for after-commit callbacks once the web server has stopped, but before executors and pools shut down. */
     @Bean
     SmartLifecycle concordatStop(ConfigurableListableBeanFactory beans) {
         return new AtStop(SmartLifecycle.DEFAULT_PHASE - 4096, () -> ifCreated(beans, Service::stop));

@@ -33,11 +33,11 @@ import org.springframework.web.servlet.handler.MappedInterceptor;
 import org.springframework.web.util.pattern.PathPattern;
 import org.springframework.web.util.pattern.PathPatternParser;
 
-/** Makes a servlet application a service. */
+/** Installs the servlet filters that let the application join its callers' transactions. */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
 public final class ServletConfiguration {
-    /** Applications often give their CORS filter the highest precedence, and only PriorityOrdered comes before that. */
+    /** Registers a filter as PriorityOrdered, so that it runs even before a CORS filter with the highest precedence. */
     private static final class First extends FilterRegistrationBean<Filter> implements PriorityOrdered {
         First(Filter filter) {
             super(filter);
@@ -80,7 +80,7 @@ public final class ServletConfiguration {
             return new Rule(pattern, entry.methods(), entry.toRoute(path, defaults));
         }
 
-        /** Covers the variations that may reach the same handler: HEAD for GET, and additional slashes. */
+        /** Also matches variants that may reach the same handler: HEAD for GET, and paths with extra slashes. */
         boolean matches(HttpServletRequest request) {
             String method = request.getMethod();
             boolean methodMatches = methods.isEmpty()
@@ -98,7 +98,7 @@ public final class ServletConfiguration {
         }
     }
 
-    /** Sessions, authentication and error pages take no part, and a strict data source must not refuse them. */
+    /** Runs session handling, authentication and error pages as outside work, so strict data sources allow them. */
     @Bean
     FilterRegistrationBean<Filter> concordatOutsideWorkFilter(ListableBeanFactory beans) {
         boolean testMode = TestModeConfiguration.isOn(beans);
@@ -124,7 +124,7 @@ public final class ServletConfiguration {
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(HandlerExceptionResolver.class)
     static final class Mvc {
-        /** It is no candidate, so that an application can still inject Spring's own resolver by its type. */
+        /** This bean is not an autowiring candidate, so applications can still inject Spring's own resolver by type. */
         @Bean(defaultCandidate = false)
         MvcObserver concordatMvcObserver() {
             return new MvcObserver();

@@ -8,8 +8,8 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.util.Assert;
 
 /**
- * Stops the start of a WebFlux server. No filter of the starter runs there, so it would neither join nor refuse a
- * transaction, and its work would commit alone. That is right only where the application has declared it.
+ * Prevents a WebFlux server from starting unless it explicitly ignores transactions. The starter's filters do not run
+ * in WebFlux, so the server would neither join nor refuse a transaction, and its work would commit on its own.
  */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.REACTIVE)

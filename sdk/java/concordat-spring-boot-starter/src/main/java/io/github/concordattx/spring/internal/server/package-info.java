@@ -1,4 +1,2 @@
-/**
- * A servlet application becomes a service.
- */
+/** Configures an application's servlet, Dubbo and gRPC servers to join their callers' transactions. */
 package io.github.concordattx.spring.internal.server;

@@ -7,14 +7,14 @@ import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.util.ReflectionUtils;
 
-/** Intercepts methods of a bean. The bean keeps its class, so that the application can still inject it as such. */
+/** Creates proxies for beans. Where possible, a proxy subclasses its bean, so that injection by class still works. */
 public final class BeanProxies {
-    /** Marks these proxies. */
+    /** Marks the proxies that the starter creates, so that no bean is wrapped twice. */
     public interface Intercepted {}
 
     private BeanProxies() {}
 
-    /** A subclass cannot intercept a final method, so the proxy then has only the bean's interfaces. */
+    /** Intercepts the methods with the given name. If one is final, the proxy implements only the bean's interfaces. */
     public static <T> T intercept(T bean, String method, MethodInterceptor advice) {
         boolean methodIsFinal = Arrays.stream(bean.getClass().getMethods())
                 .anyMatch(each -> each.getName().equals(method) && Modifier.isFinal(each.getModifiers()));
@@ -54,7 +54,7 @@ public final class BeanProxies {
         return type.cast(factory.getProxy());
     }
 
-    /** Adapts what a builder and its clones build. Until then, the application may still change them. */
+    /** Adapts the objects built by a builder or its clones. Waiting for build() lets the application configure them. */
     public static <T> T afterBuild(T builder, Class<T> type, UnaryOperator<Object> adapt) {
         if (builder instanceof Intercepted) {
             return builder;
@@ -67,7 +67,10 @@ public final class BeanProxies {
         });
     }
 
-    /** A proxy cannot intercept a final method or the access to a field, such as a router's map of tenants. */
+    /**
+     * Copies final fields, such as a router's tenant map, to the proxy. Final methods and direct field access cannot be
+     * intercepted, and would otherwise see uninitialized fields.
+     */
     public static void shareFinalFields(Object bean, Object proxy) {
         ReflectionUtils.doWithFields(
                 bean.getClass(),

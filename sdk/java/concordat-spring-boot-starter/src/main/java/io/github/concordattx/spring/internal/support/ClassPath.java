@@ -2,7 +2,7 @@ package io.github.concordattx.spring.internal.support;
 
 import org.springframework.util.ClassUtils;
 
-/** Tells which of the starter's optional dependencies the application has. */
+/** Detects which of the starter's optional dependencies are on the class path. */
 public final class ClassPath {
     public static final boolean SPRING_JDBC = has("org.springframework.jdbc.datasource.DelegatingDataSource");
     public static final boolean DUBBO = has("org.apache.dubbo.rpc.model.ApplicationModel");

@@ -15,23 +15,25 @@ import org.springframework.core.env.Environment;
 import org.springframework.util.Assert;
 
 /**
- * The properties of the starter. The {@code CONCORDAT_*} variables set those of the same name.
+ * The starter's configuration properties. Each can also be set through its {@code CONCORDAT_*} environment variable.
  *
- * @param enabled Whether the starter does anything. If not, methods with ConcordatTransaction run without one.
- * @param httpNodes URLs of the nodes' HTTP interfaces. Only a caller needs them.
- * @param credentials PEM file with the client's certificate, CAs and key, or directory with tls.crt, tls.key and ca.crt.
- * @param token Bearer token, instead of a certificate.
- * @param ca PEM file with the CAs to trust. By default, those of the credentials, or else those of the JVM.
- * @param signingKeys Secret keys that callers and services share, each of at least 32 characters. The first signs.
- * @param suspension What work with REQUIRES_NEW or NOT_SUPPORTED does in a transaction: refuse, join or commit-alone.
- *     Read-only work always takes part.
+ * @param enabled Whether to enable the starter. If false, ConcordatTransaction annotations are ignored.
+ * @param httpNodes URLs of the nodes' HTTP interfaces. Required only to begin transactions.
+ * @param credentials PEM file containing the client's certificate, CAs and key, or a directory containing tls.crt,
+ *     tls.key and ca.crt.
+ * @param token Bearer token to use instead of a client certificate.
+ * @param ca PEM file of trusted CAs. Defaults to the CAs in the credentials, or else the JVM's trust store.
+ * @param signingKeys Secret keys shared by callers and services, each at least 32 characters long. The first key signs
+ *     requests.
+ * @param suspension How to handle REQUIRES_NEW and NOT_SUPPORTED inside a transaction: refuse, join or commit-alone.
+ *     Read-only work always joins.
  * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
- *     so may run at the end of the local transaction.
- * @param excludedClients Names of the beans of HTTP clients, and of Dubbo interfaces, whose calls take no part, such as
- *     those for third parties.
- * @param service Options of this service and all its routes.
- * @param routes Routes that take part in transactions. The first entry that matches a request applies.
- * @param dataSources Options of each data source, by the name of its bean.
+ *     may therefore run when the local transaction ends.
+ * @param excludedClients HTTP client bean names and Dubbo interface names whose calls stay out of transactions, such as
+ *     clients for third-party services.
+ * @param service Options for this service, and defaults for its routes.
+ * @param routes Routes that take part in transactions. The first matching entry applies.
+ * @param dataSources Options for each data source, keyed by bean name.
  */
 @ConfigurationProperties("concordat")
 public record ConcordatProperties(
@@ -50,27 +52,30 @@ public record ConcordatProperties(
 
     /** The values of {@code concordat.suspension}. */
     public enum SuspensionMode {
-        /** The work fails the transaction. */
+        /** The work is rejected, and the transaction fails. */
         REFUSE,
         /** The work commits or rolls back with the transaction, as with Seata. */
         JOIN,
-        /** An annotated method leaves the transaction and commits alone, as with JTA. */
+        /** An annotated method runs outside the transaction and commits on its own, as with JTA. */
         COMMIT_ALONE
     }
 
     /**
-     * The options of this service and all its routes.
+     * Options for this service, and defaults for its routes.
      *
-     * @param incoming Set it to accept or require to let all routes take part. By default, only those of concordat.routes do.
+     * @param incoming Set to accept or require to let all routes take part. By default, only the routes listed in
+     *     concordat.routes do.
      * @param isolation Isolation level in this service's databases.
-     * @param maxTimeout Limit of the timeout that a caller asks for, at most 60 s.
-     * @param independent Whether requests may run beside other work of their transaction in the same database, as when two
-     *     services share one. They then do not see its writes, wait for its locks, and can lose updates.
-     * @param name Name under which it holds transactions open between calls. By default, spring.application.name.
-     * @param maxHolds Limit of the connections of each pool that are held between calls; 0 turns holding off. By default,
-     *     three quarters of the pool.
-     * @param threads Number of requests that the server can run at once. By default, that of the server's properties.
-     * @param drainTimeout How long a graceful stop waits for held transactions, before it stops the web server.
+     * @param maxTimeout Upper limit on the timeout that a caller can request, at most 60 s.
+     * @param independent Whether requests may share a database with other branches of their transaction, as when two
+     *     services use the same database. Such branches cannot see each other's writes, wait for each other's locks,
+     *     and can lose updates.
+     * @param name Service name that identifies its holds. Defaults to spring.application.name.
+     * @param maxHolds Maximum number of connections per pool that can be held between calls, or 0 to disable holds.
+     *     Defaults to three quarters of the pool size.
+     * @param threads Number of requests that the server can handle concurrently. Defaults to the server's configured
+     *     thread limit.
+     * @param drainTimeout How long a graceful shutdown waits for open holds before stopping the web server.
      */
     public record Service(
             Route.Incoming incoming,
@@ -82,18 +87,18 @@ public record ConcordatProperties(
             Integer threads,
             @DefaultValue("10s") Duration drainTimeout) {
 
-        /** Returns the options of the routes that are not named, or null if those take no part. */
+        /** Returns the options for routes not listed in concordat.routes, or null if they do not take part. */
         public Route toRoute() {
             return incoming == null ? null : new Route(incoming, isolation, maxTimeout, independent);
         }
     }
 
     /**
-     * The options of some routes. Those that are not set come from the {@link Service}.
+     * Options for a group of routes. Unset options are inherited from the {@link Service}.
      *
-     * @param paths Path patterns, without the context path. A method of Dubbo or gRPC has the path /INTERFACE/METHOD.
-     * @param methods HTTP methods. By default, all.
-     * @param incoming Whether to accept, require or ignore the transactions of callers.
+     * @param paths Path patterns, excluding the context path. The path of a Dubbo or gRPC method is /INTERFACE/METHOD.
+     * @param methods HTTP methods to match. Defaults to all methods.
+     * @param incoming Whether to accept, require or ignore callers' transactions.
      */
     public record RouteOverride(
             @DefaultValue List<String> paths,
@@ -121,19 +126,22 @@ public record ConcordatProperties(
     }
 
     /**
-     * One data source.
+     * Options for one data source.
      *
-     * @param enabled Whether it takes part in transactions. If not, its statements always commit alone. For a
-     *     router, that applies to all its pools that are not beans.
-     * @param participant Name of the participant, if the database has several.
-     * @param strict Whether to refuse statements that may have lost their transaction, once the application has started.
-     * @param plainPool Whether all its connections are alike, although the library does not know its class as a pool.
+     * @param enabled Whether the data source takes part in transactions. If false, its statements always commit on
+     *     their own. For a routing data source, this applies to all target pools that are not beans.
+     * @param participant Participant name, if the database is registered under several.
+     * @param strict Whether to reject statements that may have lost their transaction context. Applies after startup.
+     * @param plainPool Whether to accept an unrecognized pool class. Enable this only if all its connections use the
+     *     same database, user and settings.
      */
     public record Pool(@DefaultValue("true") boolean enabled, String participant, boolean strict, boolean plainPool) {
         public static final Pool DEFAULT = new Pool(true, null, false, false);
     }
 
-    /** Post-processors and advisors are created before the bean of the properties. */
+    /**
+     * Binds the properties directly, for post-processors and advisors, which are created before the properties bean.
+     */
     public static ConcordatProperties bind(Environment environment) {
         return Binder.get(environment).bindOrCreate("concordat", ConcordatProperties.class);
     }
@@ -150,6 +158,6 @@ public record ConcordatProperties(
 
     @Override
     public String toString() {
-        return "ConcordatProperties" + httpNodes; // without the token and the keys
+        return "ConcordatProperties" + httpNodes; // Omit the token and the signing keys.
     }
 }

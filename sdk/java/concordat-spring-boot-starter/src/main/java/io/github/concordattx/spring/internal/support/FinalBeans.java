@@ -4,14 +4,14 @@ import java.util.function.Supplier;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 
 /**
- * The beans that the library cannot wrap. A proxy for a final class or method has only the bean's interfaces, so an
- * application that injects such a bean by its class would fail with an obscure error. Without the proxy, the bean's work
- * would escape from every transaction. So such a bean stops the start, with an error that names it.
+ * Fails startup with a clear error if a bean cannot be proxied. The proxy for a final class or method implements only
+ * the bean's interfaces, so injecting it by class would fail with an obscure error. Skipping the proxy is not an
+ * option, because the bean's work would then bypass every transaction.
  */
 public final class FinalBeans {
     private FinalBeans() {}
 
-    /** A bean that is declared with an interface promises nothing about its class. */
+    /** Returns whether the bean is declared with its concrete class, and so may be injected by that class. */
     private static boolean mustKeepClass(ConfigurableListableBeanFactory beans, Object bean, String name) {
         Class<?> type = bean.getClass();
         return !type.isHidden()

@@ -14,8 +14,9 @@ import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.util.ReflectionUtils;
 
 /**
- * Asks Spring's routers for their choice. In a service, a commit hook runs on another thread, where a router would find
- * no tenant and fall back to its default database. So a hook takes along the choices of the thread that registered it.
+ * Resolves the current targets of Spring's routing data sources, and carries them over to commit hooks. In a service,
+ * hooks run on another thread, where a router would find no tenant and fall back to its default database. Each hook
+ * therefore captures the targets selected by the thread that registered it.
  */
 public final class Routers {
     private static final Method KEY = protectedMethod("determineCurrentLookupKey");
@@ -49,7 +50,7 @@ public final class Routers {
             try {
                 choices.put(router, target(router));
             } catch (RuntimeException ignored) {
-                // The router has no target for this request, and says so again if the hook uses it.
+                // The router has no target for this request. It will throw again if the hook tries to use it.
             }
         }
 

@@ -7,9 +7,9 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
 import org.springframework.core.env.Environment;
 
-/** The beans of {@code ConcordatTestMode}. It is no {@code @Configuration}, so that no component scan finds it. */
+/** The beans for {@code ConcordatTestMode}. This class omits {@code @Configuration} to hide from component scans. */
 public final class TestModeConfiguration {
-    /** It creates no bean, so a post-processor may ask. */
+    /** Returns whether test mode is on. This instantiates no beans, so it is safe to call from a post-processor. */
     public static boolean isOn(ListableBeanFactory beans) {
         return beans.getBeanNamesForType(TestMode.class, true, false).length > 0;
     }

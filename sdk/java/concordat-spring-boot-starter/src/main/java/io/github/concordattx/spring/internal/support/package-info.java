@@ -1,4 +1,2 @@
-/**
- * What the starter's packages share: its properties, the proxies around beans, and what is on the class path.
- */
+/** Utilities shared across the starter: configuration properties, bean proxies and class path detection. */
 package io.github.concordattx.spring.internal.support;

@@ -14,9 +14,9 @@ import java.util.Map;
 import java.util.Optional;
 import org.springframework.beans.factory.BeanFactory;
 
-/** Makes transactions and requests Micrometer observations, which the application's tracer turns into spans. */
+/** Records transactions and requests as Micrometer observations, which the application's tracer turns into spans. */
 public record MicrometerTracing(ObservationRegistry registry, Tracer tracer, Propagator propagator) implements Tracing {
-    /** Returns nothing unless the application has set up Micrometer Tracing. */
+    /** Returns this adapter if the application has configured Micrometer Tracing. */
     public static Optional<Tracing> find(BeanFactory beans) {
         ObservationRegistry registry =
                 beans.getBeanProvider(ObservationRegistry.class).getIfUnique();
@@ -59,7 +59,7 @@ public record MicrometerTracing(ObservationRegistry registry, Tracer tracer, Pro
             }
         }
 
-        /** As a low-cardinality key, an id would create a time series for each transaction. */
+        /** Uses a high-cardinality key, because transaction ids would otherwise each create a time series. */
         @Override
         public void attribute(String key, Object value) {
             observation.highCardinalityKeyValue(key, value.toString());
@@ -74,7 +74,7 @@ public record MicrometerTracing(ObservationRegistry registry, Tracer tracer, Pro
         }
     }
 
-    /** Micrometer marks an error only by an exception. The real one could put SQL values into the trace. */
+    /** A stand-in error. Micrometer needs an exception, but the real one could leak SQL values into the trace. */
     @SuppressWarnings("serial")
     private static final class TransactionFailed extends Exception {
         TransactionFailed() {

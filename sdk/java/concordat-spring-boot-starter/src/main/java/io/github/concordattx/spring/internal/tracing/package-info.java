@@ -1,4 +1,2 @@
-/**
- * The library's spans become Micrometer's observations.
- */
+/** Reports the library's spans as Micrometer observations. */
 package io.github.concordattx.spring.internal.tracing;

@@ -12,14 +12,14 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.util.ClassUtils;
 
 /**
- * Refuses the transactions of message brokers that Spring would commit with a local transaction of a run. Their messages
- * would be delivered before the global commit, and even after a rollback.
+ * Rejects JMS, AMQP and Kafka transactions that Spring would commit together with a local transaction inside a run.
+ * Their messages would be delivered before the global commit, even if the run later rolled back.
  */
 final class BrokerTransactions implements TransactionSynchronization {
     private static final boolean JMS = ClassPath.has("jakarta.jms.Session")
             && ClassPath.has("org.springframework.jms.connection.JmsResourceHolder");
 
-    /** Spring binds these to a thread only for a transaction of the broker. */
+    /** The resource holders that Spring binds to a thread only during a broker transaction. */
     private static final List<Class<?>> HOLDERS = Stream.of(
                     "org.springframework.amqp.rabbit.connection.RabbitResourceHolder",
                     "org.springframework.kafka.core.KafkaResourceHolder")
@@ -27,7 +27,7 @@ final class BrokerTransactions implements TransactionSynchronization {
             .<Class<?>>map(name -> ClassUtils.resolveClassName(name, BrokerTransactions.class.getClassLoader()))
             .toList();
 
-    /** The sessions from before the local transaction, such as a listener's, do not commit with it. */
+    /** Broker sessions that predate the local transaction, such as a listener's. They do not commit with it. */
     private final List<Object> earlier;
 
     private boolean hadNewSession;
@@ -50,7 +50,7 @@ final class BrokerTransactions implements TransactionSynchronization {
             try {
                 return session != null && session.getTransacted();
             } catch (JMSException e) {
-                return true; // In doubt, an error is better than a message about work that rolls back.
+                return true; // When in doubt, fail rather than announce work that may roll back.
             }
         }
     }
@@ -60,7 +60,7 @@ final class BrokerTransactions implements TransactionSynchronization {
         return HIGHEST_PRECEDENCE;
     }
 
-    /** The templates unbind their sessions right after this. It cannot refuse, because Spring would only log that. */
+    /** Records new sessions before the templates unbind them. Spring would only log an exception thrown here. */
     @Override
     public void beforeCompletion() {
         hadNewSession = hasNewSession();
@@ -70,7 +70,10 @@ final class BrokerTransactions implements TransactionSynchronization {
         return !earlier.containsAll(sessions());
     }
 
-    /** Call it right before the local commit. A broker's own transaction manager still has its session bound then. */
+    /**
+     * Fails the run if a broker transaction has started. Call this just before the local commit, when a broker's own
+     * transaction manager still has its session bound.
+     */
     void refuseIfAny() {
         if (hadNewSession || hasNewSession()) {
             String message =
@@ -78,7 +81,8 @@ final class BrokerTransactions implements TransactionSynchronization {
                             + " run rolls back. Send them from a job, as docs/guides/job-queues.md shows. If they may be"
                             + " lost, send them from Concordat.afterCommit; with Kafka, use executeInTransaction there";
             Concordat.setRollbackOnly(message);
-            throw new IllegalStateException(message); // After a TransactionException, Spring would not roll back.
+            // Not a TransactionException, after which Spring would skip the rollback.
+            throw new IllegalStateException(message);
         }
     }
 }

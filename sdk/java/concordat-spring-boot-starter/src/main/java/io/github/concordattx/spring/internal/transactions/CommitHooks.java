@@ -15,8 +15,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.util.ClassUtils;
 
 /**
- * Makes the after-commit hooks of one local transaction wait for the global commit, by replacing them before Spring
- * calls them.
+ * Defers a local transaction's after-commit hooks until the global commit, by wrapping them before Spring calls them.
  */
 final class CommitHooks implements TransactionSynchronization {
     private final List<String> cleanupClasses;
@@ -37,7 +36,7 @@ final class CommitHooks implements TransactionSynchronization {
         replace();
     }
 
-    /** The flush in the commit may have published more events. */
+    /** Wraps the hooks again, because the flush during the commit may have published more events. */
     @Override
     public void afterCommit() {
         replace();
@@ -50,10 +49,13 @@ final class CommitHooks implements TransactionSynchronization {
         }
     }
 
-    /** afterCompletion may announce the commit, which must wait, or clean up this thread, which must not. */
+    /**
+     * Rejects a synchronization whose afterCompletion could serve either of two purposes: reacting to the commit, which
+     * must be deferred, or cleaning up thread-bound state, which must not be.
+     */
     private void refuseIfAmbiguous(TransactionSynchronization s) {
         String name = s.getClass().getName();
-        // Only what is bound to a thread needs to be suspended.
+        // Overriding suspend indicates that the synchronization manages thread-bound state.
         boolean cleansUp = overrides(s, "suspend") || cleanupClasses.contains(name);
         if (!mustWait(s) && !cleansUp && overrides(s, "afterCompletion", int.class)) {
             String message = name
@@ -61,7 +63,8 @@ final class CommitHooks implements TransactionSynchronization {
                     + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations;"
                     + " it then runs at the local commit, even if the transaction rolls back later";
             Concordat.setRollbackOnly(message);
-            throw new IllegalStateException(message); // After a TransactionException, Spring would not roll back.
+            // Not a TransactionException, after which Spring would skip the rollback.
+            throw new IllegalStateException(message);
         }
     }
 
@@ -80,8 +83,9 @@ final class CommitHooks implements TransactionSynchronization {
     }
 
     /**
-     * Spring has one interface for commit hooks and for the cleanup of this thread's resources, which cannot wait. Hooks
-     * are those that override afterCommit, and those of {@code @TransactionalEventListener}, whose class is not public.
+     * Returns whether a synchronization is a commit hook. Spring uses the same interface for resource cleanup, which
+     * cannot be deferred. A hook either overrides afterCommit, or belongs to a {@code @TransactionalEventListener},
+     * whose non-public class is recognized by its package.
      */
     private static boolean mustWait(TransactionSynchronization s) {
         if (s instanceof CommitHooks || s instanceof ResourceHolderSynchronization) {
@@ -108,7 +112,9 @@ final class CommitHooks implements TransactionSynchronization {
             }
         }
 
-        /** In a service the hook runs on another thread. It gets the tenant or user as an {@code @Async} method would. */
+        /**
+         * Propagates the tenant or user to the hook, as for {@code @Async}. In a service, hooks run on another thread.
+         */
         private Consumer<Outcome> withThreadState() {
             Thread origin = Thread.currentThread();
             AtomicReference<Outcome> learned = new AtomicReference<>();
@@ -118,7 +124,7 @@ final class CommitHooks implements TransactionSynchronization {
             return outcome -> {
                 learned.set(outcome);
 
-                // A decorator clears its state at the end, and a caller's own thread still needs that.
+                // Skip the decorator on the original thread, where it would clear state that the caller still needs.
                 (Thread.currentThread().equals(origin) ? plain : decorated).run();
             };
         }

@@ -8,11 +8,12 @@ import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 
 /**
- * Stops the start of an application that still has a JTA transaction manager. With its own XA pools, that manager would
- * commit outside the transaction. With ordinary pools it reaches no connection, so its rollback would undo nothing.
+ * Fails startup if the application still has a JTA transaction manager. With XA pools, that manager would commit
+ * outside the Concordat transaction. With ordinary pools, it would control no connections, so its rollbacks would undo
+ * nothing.
  */
 final class LeftoverJta implements BeanPostProcessor {
-    /** Spring's adapter, and the interfaces through which an application can use JTA without it. */
+    /** Spring's JTA adapter, and the interfaces through which an application can use JTA directly. */
     private final List<Class<?>> jtaTypes = Stream.of(
                     "org.springframework.transaction.jta.TransactionFactory",
                     "jakarta.transaction.TransactionManager",
@@ -21,7 +22,7 @@ final class LeftoverJta implements BeanPostProcessor {
             .<Class<?>>map(name -> ClassUtils.resolveClassName(name, LeftoverJta.class.getClassLoader()))
             .toList();
 
-    /** It precedes the bean's initialization, in which a manager would open its log and begin to recover. */
+    /** Checks beans before initialization, during which a JTA manager would open its log and start recovery. */
     @Override
     public Object postProcessBeforeInitialization(Object bean, String name) {
         Assert.state(

@@ -12,7 +12,10 @@ import org.springframework.transaction.TransactionExecution;
 import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** Fits the transactions of one Spring transaction manager into the run of their thread. */
+/**
+ * Listens to one Spring transaction manager. Inside a run, it reports local rollbacks, defers commit hooks, and rejects
+ * work that would commit independently of the run.
+ */
 public final class LocalTransactions implements TransactionExecutionListener {
     private record Open(LocalTransactions manager, LocalScope scope, BrokerTransactions brokers) {}
 
@@ -20,7 +23,7 @@ public final class LocalTransactions implements TransactionExecutionListener {
     private static final ThreadLocal<Map<TransactionExecution, Open>> OPEN =
             ThreadLocal.withInitial(IdentityHashMap::new);
 
-    /** Lasts from beforeBegin to afterBegin, between which a broker's own transaction manager binds its session. */
+    /** The broker sessions captured in beforeBegin. By afterBegin, a broker's transaction manager has bound its own. */
     private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
     private final SuspensionMode suspension;
@@ -33,13 +36,16 @@ public final class LocalTransactions implements TransactionExecutionListener {
         this.decorator = decorator;
     }
 
-    /** Spring tells no listener of the end if a synchronization throws a TransactionException before the commit. */
+    /**
+     * Returns the open transactions, after pruning completed ones. Spring does not notify listeners if a
+     * synchronization throws a TransactionException before the commit.
+     */
     private static Collection<Open> unfinished() {
         OPEN.get().keySet().removeIf(TransactionExecution::isCompleted);
         return OPEN.get().values();
     }
 
-    /** Returns whether code with NOT_SUPPORTED, which may write, has suspended a local transaction of a run. */
+    /** Returns whether NOT_SUPPORTED code that is not read-only has suspended a local transaction inside a run. */
     public static boolean isSuspendedInRun() {
         return Concordat.inTransaction()
                 && !unfinished().isEmpty()
@@ -49,7 +55,7 @@ public final class LocalTransactions implements TransactionExecutionListener {
                 && !TransactionSynchronizationManager.isCurrentTransactionReadOnly();
     }
 
-    /** A second transaction of this manager means that the first is suspended. */
+    /** Detects REQUIRES_NEW: if this manager begins a second transaction, it must have suspended the first. */
     @Override
     public void beforeBegin(TransactionExecution transaction) {
         boolean mayWriteAlone = suspension != SuspensionMode.JOIN

@@ -8,7 +8,7 @@ import java.util.function.Consumer;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** A callback of the library that waits for a Spring transaction outside any run. */
+/** Attaches an afterCommit or afterRollback callback to an ordinary Spring transaction, outside any run. */
 final class OrdinaryCallback implements TransactionSynchronization {
     private final Consumer<Outcome> callback;
     private final Set<Object> laterSavepoints = Collections.newSetFromMap(new IdentityHashMap<>());
@@ -18,7 +18,10 @@ final class OrdinaryCallback implements TransactionSynchronization {
         this.callback = callback;
     }
 
-    /** Returns false if the thread's transaction is over, or belongs to a run that this code is outside of. */
+    /**
+     * Registers the callback. Returns false if the thread's transaction has completed, or if it belongs to a run and
+     * the callback comes from outside work.
+     */
     static boolean register(Consumer<Outcome> callback) {
         if (!TransactionSynchronizationManager.isSynchronizationActive()
                 || TransactionSynchronizationManager.getSynchronizations().stream()

@@ -10,7 +10,7 @@ import org.hibernate.Session;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** The entity managers that are bound to this thread, by open-in-view or by a transaction. */
+/** Operates on the entity managers that open-in-view or a transaction has bound to this thread. */
 final class PersistenceContexts {
     private static final boolean HIBERNATE = ClassPath.has("org.hibernate.Session");
 
@@ -22,14 +22,14 @@ final class PersistenceContexts {
                 .map(holder -> ((EntityManagerHolder) holder).getEntityManager());
     }
 
-    /** JPA itself cannot tell, so this is true for another provider than Hibernate. */
+    /** Returns whether any entities may be loaded. JPA cannot report this, so it is assumed except with Hibernate. */
     static boolean mayHaveEntities() {
         return bound().anyMatch(manager -> !(HIBERNATE
                 && manager.getDelegate() instanceof Session session
                 && session.getStatistics().getEntityCount() == 0));
     }
 
-    /** An entity manager that outlives a run must forget what the run did, as it does after a local rollback. */
+    /** Clears entity managers that outlive a run unless the run commits, just as a local rollback would. */
     static void clearUnlessCommitted() {
         bound().forEach(manager -> Concordat.afterCompletion(outcome -> {
             if (outcome != Outcome.COMMIT) {

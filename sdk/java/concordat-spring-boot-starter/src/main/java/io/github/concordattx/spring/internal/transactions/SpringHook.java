@@ -10,14 +10,20 @@ import java.util.ServiceLoader;
 import java.util.function.Consumer;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** Fits what Spring has bound to a caller's thread into its runs. It is public only for {@link ServiceLoader}. */
+/**
+ * Manages Spring's thread-bound transactions and persistence contexts around each run of a caller. This class is public
+ * only for {@link ServiceLoader}.
+ */
 public final class SpringHook implements FrameworkHook {
     public static final boolean TRANSACTIONS =
             ClassPath.has("org.springframework.transaction.TransactionExecutionListener");
     static final boolean JPA = ClassPath.has("org.springframework.orm.jpa.EntityManagerHolder")
             && ClassPath.has("jakarta.persistence.EntityManager");
 
-    /** A failed run detaches all entities. A retry would change a detached one, and commit without that change. */
+    /**
+     * Disables retries if entities were loaded before the transaction. A failed run detaches them, so a retry would
+     * modify detached entities and commit without those changes.
+     */
     @Override
     public Optional<String> obstacleToRetry() {
         if (JPA && !inLocalTransaction() && PersistenceContexts.mayHaveEntities()) {
@@ -42,7 +48,8 @@ public final class SpringHook implements FrameworkHook {
                             + " Put @ConcordatTransaction on the outermost @Transactional method. In a test, use @ConcordatTestMode");
         }
 
-        // The run is a savepoint in the test's transaction. The fixtures belong before it, and its own changes inside.
+        // The run is a savepoint in the test's transaction. Flush the test's fixtures before the savepoint, and the
+        // run's changes inside it.
         Concordat.outside(SpringHook::flush);
         T result = function.call();
         flush();

@@ -14,8 +14,9 @@ import org.springframework.transaction.interceptor.TransactionAttribute;
 import org.springframework.transaction.interceptor.TransactionAttributeSource;
 
 /**
- * REQUIRES_NEW and NOT_SUPPORTED ask for writes that outlast a rollback. For an audit row that is right, and for a part
- * of the business transaction it is wrong. Only the application knows which, so it must say so.
+ * Applies {@code concordat.suspension} to REQUIRES_NEW and NOT_SUPPORTED methods. These propagation modes make writes
+ * survive the outer transaction's rollback. That is right for an audit record, but wrong for part of the business
+ * transaction. Only the application knows which case applies, so it must choose explicitly.
  */
 public final class Suspension extends StaticMethodMatcherPointcut {
     private final TransactionAttributeSource attributes = new AnnotationTransactionAttributeSource(false);
@@ -24,7 +25,10 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         setClassFilter(attributes::isCandidateClass);
     }
 
-    /** A transaction manager tells its listeners no propagation, so they see only suspensions of a local transaction. */
+    /**
+     * Returns the advisor for annotated methods. A transaction listener is not enough: it is not told the propagation
+     * mode, and can infer it only when a local transaction is suspended.
+     */
     static Advisor advisor(SuspensionMode mode) {
         MethodInterceptor advice = call -> {
             if (!Concordat.inTransaction() || mode == SuspensionMode.JOIN) {
@@ -40,7 +44,7 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         return advisor;
     }
 
-    /** A method with ConcordatTransaction has asked to take part, so no property lets it commit alone. */
+    /** Skips {@code @ConcordatTransaction} methods, which always take part regardless of the property. */
     @Override
     public boolean matches(Method method, Class<?> type) {
         TransactionAttribute attribute = attributes.getTransactionAttribute(method, type);
@@ -51,7 +55,7 @@ public final class Suspension extends StaticMethodMatcherPointcut {
                 || attribute.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED;
     }
 
-    /** COMMIT_ALONE cannot cover a TransactionTemplate, because no advice surrounds it. */
+    /** Rejects a TransactionTemplate. COMMIT_ALONE cannot apply, because there is no method call to intercept. */
     public static RuntimeException refuseTemplate(String propagation) {
         return refuse("Work with " + propagation);
     }

@@ -32,9 +32,9 @@ import org.springframework.core.env.Environment;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
-/** Runs the methods that have {@link ConcordatTransaction}. */
+/** Intercepts methods annotated with {@link ConcordatTransaction} and runs them as transactions. */
 public final class TransactionAdvice implements MethodInterceptor {
-    /** Outside the advice of {@code @Transactional}, so that each run has its own local transaction. */
+    /** Wraps the {@code @Transactional} advice, so that each retry gets a new local transaction. */
     static final int ORDER = Ordered.LOWEST_PRECEDENCE - 1;
 
     private static final Pointcut ANNOTATED = new ComposablePointcut(
@@ -43,7 +43,7 @@ public final class TransactionAdvice implements MethodInterceptor {
 
     private record Definition(Transaction transaction, List<Class<? extends Throwable>> noRollbackFor) {}
 
-    /** The end of a method that lets its transaction commit. */
+    /** A method result that allows a commit: a return value, or an exception listed in noRollbackFor. */
     private record Ending(Object value, Throwable thrown) {}
 
     private final ObjectProvider<Concordat> client;
@@ -61,9 +61,10 @@ public final class TransactionAdvice implements MethodInterceptor {
         return advisor;
     }
 
-    /** Fails if an annotation cannot work, which would otherwise fail each call. It creates no lazy bean. */
+    /** Validates all annotations at startup instead of on each call. Lazy beans are not instantiated. */
     public static void checkAnnotations(ConfigurableListableBeanFactory beans, Environment environment) {
-        Concordat anyClient = new TestMode().client(); // Only its checks are used, and a test may mock the real one.
+        // Used only to validate options, since a test may have mocked the real client.
+        Concordat anyClient = new TestMode().client();
 
         for (String name : beans.getBeanNamesForType(Object.class, true, false)) {
             Class<?> type = AutoProxyUtils.determineTargetClass(beans, name);
@@ -80,7 +81,7 @@ public final class TransactionAdvice implements MethodInterceptor {
         try {
             return AopUtils.canApply(ANNOTATED, type);
         } catch (IllegalStateException | LinkageError e) {
-            return false; // A method's signature names an absent class. Spring cannot advise such a bean either.
+            return false; // A method signature refers to a missing class, so Spring cannot advise this bean.
         }
     }
 
@@ -108,7 +109,7 @@ public final class TransactionAdvice implements MethodInterceptor {
     private static Ending run(MethodInvocation call, Definition definition) throws Throwable {
         Object value;
         try {
-            // An invocation passes through the remaining advice only once, and a retry needs it again.
+            // Clone the invocation, because it can traverse the remaining advice only once and a retry needs it again.
             value = ((ProxyMethodInvocation) call).invocableClone().proceed();
         } catch (Throwable e) {
             if (definition.noRollbackFor.stream().anyMatch(type -> type.isInstance(e))) {
@@ -128,7 +129,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                             + " or submit Concordat.propagate(task) and wait for it");
         }
         if (value instanceof Future<?> future) {
-            future.get(); // A failed future is the method's way to throw.
+            future.get(); // Treat a failed future like a thrown exception.
         }
         return new Ending(value, null);
     }

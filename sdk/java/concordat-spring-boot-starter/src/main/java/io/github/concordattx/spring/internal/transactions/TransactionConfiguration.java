@@ -19,13 +19,16 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionExecutionListener;
 
 /**
- * Observes the application's transaction managers. They stay in charge: one manager for the whole run would make all
- * {@code @Transactional} methods share a persistence context and a route, and one caught exception would doom them all.
+ * Adds listeners to the application's transaction managers instead of replacing them. With one manager for the whole
+ * run, all {@code @Transactional} methods would share a persistence context and a routed data source, and one caught
+ * exception would force them all to roll back.
  */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnClass(TransactionExecutionListener.class)
 public final class TransactionConfiguration {
-    /** Spring Boot would add a listener only to the manager that it creates itself. */
+    /**
+     * Adds the listener to every manager. Spring Boot would add a listener bean only to its auto-configured manager.
+     */
     @Bean
     static BeanPostProcessor concordatTransactionManagerPostProcessor(
             Environment environment, ObjectProvider<TaskDecorator> decorators) {

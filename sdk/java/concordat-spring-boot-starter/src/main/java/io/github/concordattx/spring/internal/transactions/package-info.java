@@ -1,4 +1,2 @@
-/**
- * Spring's transactions, their hooks and persistence contexts fit into a run.
- */
+/** Integrates Spring's transactions, commit hooks and persistence contexts with Concordat's runs. */
 package io.github.concordattx.spring.internal.transactions;
