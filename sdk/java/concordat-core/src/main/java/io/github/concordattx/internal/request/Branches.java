@@ -18,12 +18,38 @@ import java.util.Objects;
 import java.util.function.Function;
 import javax.sql.DataSource;
 
-/** The branches of a request: one for each pool that it uses. It is safe for concurrent use. */
+/**
+ * A request's database transactions, one branch per connection pool, and the operations that end them together.
+ *
+ * <p>For example, a caller updates an orders database and a stock database. Its first connection from each pool adds a
+ * branch here. When its function returns, {@link #prepare} prepares both branches, and once the cluster has decided,
+ * {@link #settle} commits both. Rows stay locked until then, so both methods work on the branches in parallel.
+ *
+ * <p>Each entry is a {@link LocalBranch}, which manages the application's local transactions on top of the actual
+ * database transaction, a {@link Branch}. The branch tracks its own progress through these states:
+ *
+ * <ol>
+ *   <li><em>Connected</em>: the application has a connection, but has not executed a statement.
+ *   <li><em>Begun</em>: the database transaction is in progress.
+ *   <li><em>Prepared</em>: the work is durable and awaits the decision. A branch skips this state if it rolls back
+ *       first, commits in one phase, or has nothing to commit.
+ *   <li><em>Ended</em>: the branch has given up its connection.
+ * </ol>
+ *
+ * <p>This class is thread-safe. Its monitor guards only the map, and is never held during database access.
+ */
 public final class Branches {
+    /** The options shared by all branches, including branches that are added later. */
     public final BranchOptions options;
 
+    /** The state of the run, in which branches record their failures. */
     private final RunState run;
+    /** The request's calls, payloads and callbacks, to which branches report local rollbacks. */
     private final Effects effects;
+    /**
+     * The branches in order of first use. The key is the underlying data source, so two wrappers of one pool share a
+     * branch. Entries are never removed, even after their branch has ended.
+     */
     private final Map<DataSource, LocalBranch> byPool = new LinkedHashMap<>();
 
     Branches(RunState run, Isolation isolation, Effects effects) {
@@ -32,76 +58,115 @@ public final class Branches {
         options = new BranchOptions(isolation);
     }
 
-    /** Returns null if the request has no branch in that pool. */
+    /** Returns the request's branch for a pool, or null if the request has not used that pool. */
     synchronized LocalBranch find(Pool pool) {
         return byPool.get(pool.dataSource);
     }
 
+    /** Adds a branch for a pool that does not have one yet. This does not acquire a connection. */
     synchronized LocalBranch add(Pool pool, CallBoundary calls) {
         LocalBranch added = new LocalBranch(run, options, pool, calls, effects::beginScope);
         byPool.put(pool.dataSource, added);
         return added;
     }
 
-    private synchronized List<LocalBranch> locals() {
+    /** Returns a copy of the entries, which can be used without holding the monitor. */
+    private synchronized List<LocalBranch> localBranches() {
         return List.copyOf(byPool.values());
     }
 
+    /** Returns every branch, whatever its state. */
     List<Branch> all() {
-        return locals().stream().map(local -> local.branch).toList();
+        return localBranches().stream().map(local -> local.branch).toList();
     }
 
-    /** Returns whether any may have written, also in an earlier call of a hold. This may send a query. */
+    /** Returns the branches that began a database transaction, as opposed to only acquiring a connection. */
+    List<LocalBranch> begun() {
+        return localBranches().stream().filter(local -> local.branch.hasBegun()).toList();
+    }
+
+    /** Returns whether any branch may have written, even in a hold's earlier call. This may query the databases. */
     public boolean haveWritten() {
-        return locals().stream().anyMatch(LocalBranch::hasWritten);
+        return localBranches().stream().anyMatch(LocalBranch::hasWritten);
     }
 
+    /** Returns whether any prepare was attempted. Even a failed attempt may have left a prepared branch behind. */
     public boolean haveTriedToPrepare() {
         return all().stream().anyMatch(Branch::hasTriedToPrepare);
     }
 
-    /** Prepares them, and returns their receipts. None starts once the run has a failure. See {@link Request#prepare}. */
-    List<Receipt> prepare(Branch watched, boolean early) {
-        List<Receipt> receipts = concurrently(
-                local -> run.failure() == null ? local.endWorkAndPrepare(local.branch.equals(watched), early) : null);
+    /**
+     * Prepares the branches in parallel. Database errors are recorded as failures of the run instead of being thrown.
+     *
+     * @param watched the branch that will be polled for the outcome, and so must be prepared even if it is read-only;
+     *     or null
+     * @param handlerIsRunning whether the handler has not returned yet, for example because it flushed its response
+     * @return the receipts of the prepared branches. The list may be incomplete if the run has failed
+     */
+    List<Receipt> prepare(Branch watched, boolean handlerIsRunning) {
+        List<Receipt> receipts = mapInParallel(local -> prepareOne(local, watched, handlerIsRunning));
         return receipts.stream().filter(Objects::nonNull).toList();
     }
 
-    /** Returns those that have had a statement. The others have only taken a connection. */
-    List<LocalBranch> begun() {
-        return locals().stream().filter(local -> local.branch.hasBegun()).toList();
+    /** Returns the branch's receipt, or null if the branch was not prepared. */
+    private Receipt prepareOne(LocalBranch local, Branch watched, boolean handlerIsRunning) {
+        if (run.failure() != null) {
+            return null; // The run will roll back, perhaps because another branch has just failed to prepare.
+        }
+        boolean isWatched = local.branch.equals(watched);
+        return local.endWorkAndPrepare(isWatched, handlerIsRunning);
     }
 
-    /** Commits the only branch that has begun. The others end first, because nothing may fail after the commit. */
+    /** Commits without a prepare. Exactly one branch must have {@link #begun}. */
     OnePhase.Outcome commitOnePhase() {
-        LocalBranch only = begun().get(0);
-        for (LocalBranch local : locals()) {
-            if (!local.equals(only)) {
-                local.endWorkAndPrepare(false, false);
+        LocalBranch toCommit = begun().get(0);
+
+        // The other branches have nothing to prepare, so this only ends them. Do that first, because ending a branch
+        // can fail the run, and a commit cannot be undone.
+        for (LocalBranch local : localBranches()) {
+            if (!local.equals(toCommit)) {
+                local.endWorkAndPrepare(/* watched= */ false, /* early= */ false);
             }
         }
-        return only.endWorkAndCommit();
+        return toCommit.endWorkAndCommit();
     }
 
-    /** Commits or rolls back a caller's own branches, and returns whether all are settled. */
+    /**
+     * Commits or rolls back the branches in parallel, even if this thread has been interrupted.
+     *
+     * @return false if any prepared branch could not be settled, and is left to its database's agent
+     */
     public boolean settle(boolean commit) {
-        List<Boolean> settled = concurrently(local -> Timers.uninterrupted(() -> local.branch.settle(commit)));
+        List<Boolean> settled = mapInParallel(local -> Timers.uninterrupted(() -> local.branch.settle(commit)));
         return !settled.contains(false);
     }
 
-    /** Applies a step to all. This thread takes the first open branch, so a request with one database needs no other. */
-    private <R> List<R> concurrently(Function<LocalBranch, R> step) {
-        List<LocalBranch> locals = locals();
-        List<LocalBranch> offloaded = locals.stream()
+    /** Applies an operation to every branch, waits for all of them, and returns the results in order. */
+    private <R> List<R> mapInParallel(Function<LocalBranch, R> operation) {
+        List<LocalBranch> branches = localBranches();
+        List<LocalBranch> offloaded = selectForHelperThreads(branches);
+        return Parallel.map(branches, offloaded::contains, operation);
+    }
+
+    /**
+     * Selects the branches to process on helper threads. Only open branches are worth it, because the others need no
+     * round trip. The calling thread keeps the first open branch, so a request with one database needs no helper.
+     */
+    private List<LocalBranch> selectForHelperThreads(List<LocalBranch> branches) {
+        return branches.stream()
                 .filter(local -> local.branch.isOpen())
                 .skip(1)
                 .filter(local -> !mustStayOnThread(local.branch))
                 .toList();
-        return Parallel.map(locals, offloaded::contains, step);
     }
 
-    /** In test mode, a branch may be part of a transaction that the test's framework has bound to this thread. */
     private boolean mustStayOnThread(Branch branch) {
-        return run.role == RunState.Role.TEST || branch.isLockedByThisThread() || branch.pool.mayDependOnThread();
+        if (run.role == RunState.Role.TEST) {
+            return true; // The branch may be inside a transaction that the test framework has bound to this thread.
+        }
+        if (branch.isLockedByThisThread()) {
+            return true; // A helper would wait for the lock while this thread waits for the helper.
+        }
+        return branch.pool.mayDependOnThread();
     }
 }
