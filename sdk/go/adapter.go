@@ -11,32 +11,36 @@ import (
 
 // The headers that callers and services exchange.
 const (
-	TransactionHeader = "Concordat-Transaction" // of a request
-	ReceiptsHeader    = "Concordat-Receipts"    // of its response
+	TransactionHeader = "Concordat-Transaction" // sent with a request
+	ReceiptsHeader    = "Concordat-Receipts"    // returned in the response
 )
 
-// An Answer tells the adapter of a framework what to respond.
+// An Answer is the response that a framework adapter must send.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type Answer struct {
-	// Status is the HTTP status. The library's own are 200, 400, 403, 409, 421, 429 and 500.
+	// Status is the HTTP status. The library itself generates 200, 400, 403, 409, 421, 429 and 500.
 	Status int
-	// Receipts is the value of [ReceiptsHeader]. Unless it is empty, send it, and over HTTP also
-	// "Cache-Control: no-store" instead of the handler's value: a response may show data that never commits.
+	// Receipts is the value of [ReceiptsHeader], or empty if the header must be omitted. When you send it over HTTP,
+	// also replace the handler's cache header with "Cache-Control: no-store", because the response may contain data
+	// that never commits.
 	Receipts string
-	// Err, unless it is nil, replaces the handler's response: its text is the body.
+	// Err, if not nil, replaces the handler's response. Send its text as the body.
 	Err error
 }
 
-// Join begins to serve a request. It is for adapters of frameworks that cannot use [Service.Middleware]. Call it on the
-// handler's goroutine, before routing and authentication, also for OPTIONS.
-// method and path select the [Route]; the path is escaped as in the request line, and an RPC counts as a POST.
+// Join verifies a request's transaction header and joins the transaction. It is intended for adapters of frameworks
+// that cannot use [Service.Middleware]. Call it for every request, including OPTIONS, on the handler's goroutine and
+// before routing and authentication. The method and path select the [Route]. Pass the path escaped, as in the request
+// line, and use POST for an RPC.
 //
-// If it returns an answer, send that, and do not run the handler. For status 421 and 429, read the request's body first.
+// If Join returns an Answer, send it and do not run the handler. For status 421 or 429, drain the request body first.
 //
-// Otherwise run the handler with the returned context, and without [TransactionHeader]: a handler that passed it on would
-// cause work that nobody commits. If the request is not nil, finish it before the first byte of the response, and close it.
-// It is nil if there is no transaction, if the route ignores it, or if an adapter further out has joined it.
+// Otherwise, run the handler with the returned context and with [TransactionHeader] removed. If the handler forwarded
+// that header, the next service would prepare work that is never committed.
+//
+// The IncomingRequest is nil if there is no transaction, if the route ignores it, or if an outer adapter has already
+// joined it. If it is not nil, call Finish before sending the first byte of the response, and then call Close.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *IncomingRequest, *Answer) {
@@ -52,87 +56,93 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type IncomingRequest struct{ incoming request.Joined }
 
-// Finish ends the request's work. If status, an HTTP status, is below 400, the work is prepared or held for the commit.
-// Otherwise its writes are undone. If the framework has reported an error, pass 500; if the caller gets a success nevertheless,
-// call [IncomingRequest.Withdraw] afterwards. Call Finish only once.
+// Finish ends the request's work. If the HTTP status is below 400, the work is prepared or held for the commit.
+// Otherwise its writes are rolled back. Call Finish only once.
+//
+// Pass 500 if the framework reported an error. If the framework sends a successful status despite that error, also call
+// [IncomingRequest.Withdraw] afterwards.
 func (in *IncomingRequest) Finish(status int) Answer {
 	return Answer(in.incoming.Finish(status))
 }
 
-// Matched reports the pattern that the framework's router has matched, so that a warning is logged once for each.
-// Call it before Finish.
+// Matched records the route pattern that the framework matched, so that warnings are logged only once per route. Call
+// it before Finish.
 func (in *IncomingRequest) Matched(pattern string) {
 	in.incoming.Matched(pattern)
 }
 
-// Withdraw takes Finish back, for a framework that reveals the handler's error only afterwards. It rolls the work back, so
-// the answer of Finish must never be sent. status is that of the response. One below 400 fails the run, because the caller
-// could not tell that the work is gone, unless the request had nothing to commit.
+// Withdraw rolls back the work that Finish kept. It is for frameworks that reveal a handler's error only after Finish.
+// Send the answer that Withdraw returns; the answer from Finish must never be sent.
+//
+// Pass the response's actual status. A status below 400 would hide the rollback from the caller, so it fails the run
+// unless the request had nothing to commit.
 func (in *IncomingRequest) Withdraw(status int) Answer {
 	return Answer(in.incoming.Withdraw(status))
 }
 
-// Close cancels the request's context, and rolls back unless Finish has kept the work. Defer it, so that it follows a panic
-// too. It may be called several times.
+// Close cancels the request's context, and rolls back any work that Finish has not kept. Defer it, so that it also runs
+// after a panic. It is safe to call more than once.
 func (in *IncomingRequest) Close() {
 	in.incoming.Close()
 }
 
-// WatchHandler is for the adapter of a framework that runs inside [Service.Middleware], and keeps a successful status if a
-// handler fails after it has written one. The modules concordatgin and concordatecho use it.
+// WatchHandler lets an adapter report handler failures that [Service.Middleware] cannot see. Some frameworks keep a
+// successful status when a handler fails after writing it. The concordatgin and concordatecho modules use this
+// function.
 //
-// Call it with the request's context before the handler runs, and call failed after an error or a panic. The request is
-// then rolled back, whatever its status is. Outside a transaction, failed does nothing.
-// pattern is as for [IncomingRequest.Matched].
+// Call it with the request's context before the handler runs, and call the returned function after an error or panic.
+// The request then rolls back regardless of its status. Outside a transaction, failed does nothing. See
+// [IncomingRequest.Matched] for the pattern.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	return nethttp.WatchHandler(ctx, pattern)
 }
 
-// A Call is one request to a service. It is for adapters of clients that cannot use [Transport].
-// A request that follows a redirect is a call of its own.
+// A Call is one request to a service. It is intended for adapters of clients that cannot use [Transport]. Following a
+// redirect counts as a separate call.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type Call struct {
-	// Method is the HTTP method, which the signature covers. Empty means GET, and an RPC counts as a POST.
+	// Method is the HTTP method, which is covered by the signature. Empty means GET. Use POST for an RPC.
 	Method string
-	// Host identifies the service in the console if its response has no name, as in "seats:8080". It must have no secret.
+	// Host, such as "seats:8080", identifies the service in the console if its response includes no service name. It
+	// must not contain secrets.
 	Host string
-	// Header has the application's headers, or the metadata of an RPC, with canonical names. It is not modified.
+	// Header contains the application's headers or RPC metadata, with canonical keys. It is not modified.
 	Header http.Header
-	// Send sends the request once, without following redirects. It is called again if no handler has run, because the
-	// service was busy or another replica holds the transaction's work. Give the application the last response.
+	// Send sends the request once, without following redirects. It is called again if the service was busy or another
+	// replica holds the transaction; in both cases, no handler has run. Return the last response to the application.
 	Send func(context.Context, Try) Reply
-	// Repeatable says that Send can send the body again even without [Try.KeepBody].
+	// Repeatable reports whether Send can resend the body even without [Try.KeepBody].
 	Repeatable bool
 	// EndHold sends an OPTIONS request without a body to the same URL. It may be called from any goroutine until the
-	// transaction ends. If it is nil, the call fails in a transaction [WithHold].
+	// transaction ends. If it is nil, the call fails in transactions that use [WithHold].
 	EndHold func(context.Context, Try) Reply
 
-	// Redirects has the values of [ReceiptsHeader] of the redirects that have led to this call. If the call fails, their
-	// work does not commit either.
+	// Redirects contains the [ReceiptsHeader] values of the redirect responses that led to this call. If the call
+	// fails, the work behind those responses does not commit either.
 	Redirects []string
-	// CrossOrigin says that a redirect has led to another scheme, host or port than that of the first request. In a
-	// transaction, the call then fails instead of revealing the signed header.
+	// CrossOrigin reports whether a redirect changed the scheme, host or port of the original request. In a
+	// transaction, such a call fails rather than reveal the signed header.
 	CrossOrigin bool
 }
 
-// RegisterClient tells the library that the application has wrapped a client. An adapter calls it when it is created,
-// because a service that has wrapped neither a pool nor a client fails the requests that should write.
+// RegisterClient records that the application has wrapped a client. Call it when you create an adapter. A service that
+// has wrapped neither a pool nor a client is considered misconfigured, and fails requests that are expected to write.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 func RegisterClient() { request.HasWrapped.Store(true) }
 
-// A Try says how to send a [Call] once.
+// A Try contains the instructions for sending a [Call] once.
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type Try struct {
 	// Header replaces all headers of the request. If it is nil, send the request unchanged.
 	Header http.Header
-	// KeepBody asks to keep the body in memory, because further tries may follow.
+	// KeepBody asks the adapter to buffer the body in memory, because the request may be resent.
 	KeepBody bool
-	// NewConnection asks to stop reusing connections if the client can, so that a load balancer chooses again.
+	// NewConnection asks the adapter to avoid reusing connections, so that a load balancer picks a replica again.
 	NewConnection bool
 }
 
@@ -140,32 +150,35 @@ type Try struct {
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type Reply struct {
-	// Status is the HTTP status, or 0 if there is no response. An RPC must preserve the statuses of an [Answer], and may
-	// use 500 for all other errors. With 0, 502, 503 or 504, a rollback is reported to the cluster as a fault.
+	// Status is the HTTP status, or 0 if there was no response. An RPC adapter must preserve the statuses listed in
+	// [Answer], and may use 500 for all other errors. After 0, 502, 503 or 504, a rollback is reported to the cluster
+	// as an outage.
 	Status int
-	// Receipts has all values of [ReceiptsHeader].
+	// Receipts contains all values of [ReceiptsHeader].
 	Receipts []string
-	// Target names the request in errors, as in "GET https://seats/12A". It must have no secret, such as a query string.
+	// Target identifies the request in error messages, as in "GET https://seats/12A". Omit anything that may be secret,
+	// such as the query string.
 	Target string
-	// Describe returns the status and the start of the body, or why there is no response, for an error. It is called
-	// only if the application will not get the response, and may be nil.
+	// Describe returns text for an error message: the status and the start of the body, or the reason why there was no
+	// response. It is called only if the application will not receive the response. It may be nil.
 	Describe func() string
-	// ConnectFailed reports that no connection was established, so that no server can have received the request.
-	// A transaction that has a hold then tries again, because a load balancer may choose another replica.
+	// ConnectFailed reports that no connection was established, so no server can have received the request. A
+	// transaction with a hold then tries again, because a load balancer may choose another replica.
 	ConnectFailed bool
 }
 
-// Do makes the call in the run of ctx. Outside a run it only calls Send once.
-// Return its error to the application instead of the response; Send may not have been called.
+// Do makes the call as part of the run in ctx. Outside a run, it simply calls Send once. If Do returns an error, pass
+// it to the application instead of a response; Send may not have been called.
 func (c Call) Do(ctx context.Context) error {
 	return c.internal().Do(ctx)
 }
 
-// Undelivered reports that the application gets an error although [Call.Do] has accepted the response, as when the body
-// breaks off. receipts is that response's [Reply.Receipts], and cause must not be nil.
+// Undelivered reports that the application received an error after [Call.Do] had accepted the response, for example
+// because the body was truncated. Pass that response's [Reply.Receipts] and a non-nil cause.
 //
-// The application thinks that the call has failed. So if the call or its Redirects have written, the request can no longer
-// succeed, and ends with [ErrRollbackOnly]. A call that follows the response as a redirect lifts that.
+// The application now believes that the call failed, but its writes would still commit. If the call or its Redirects
+// wrote anything, the request therefore ends with [ErrRollbackOnly] instead of succeeding. This is lifted if the
+// response was a redirect and a later call follows it.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	c.internal().Undelivered(ctx, receipts, cause)
 }

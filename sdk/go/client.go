@@ -10,27 +10,28 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Config says how to reach the cluster. Each empty field is read from the variable that its comment names.
+// Config specifies how to reach the cluster. An empty field defaults to the environment variable in its comment.
 type Config struct {
 	// Nodes are the URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES, separated by commas). http:// works only
 	// with nodes that run with --insecure.
 	Nodes []string
-	// Credentials is the path of a PEM file with the client's certificate, its CAs and its key, or of a directory with
-	// tls.crt, tls.key and ca.crt (CONCORDAT_CREDENTIALS). It is read again for each new connection.
+	// Credentials is the path of a PEM file containing the client's certificate, CAs and key, or of a directory
+	// containing tls.crt, tls.key and ca.crt (CONCORDAT_CREDENTIALS). The files are reloaded for each new connection.
 	Credentials string
-	// Token replaces the certificate (CONCORDAT_TOKEN, unless Credentials is set here).
+	// Token is a bearer token to use instead of a certificate (CONCORDAT_TOKEN, unless Credentials is set here).
 	Token string
-	// CA is the path of a PEM file with the CAs to trust (CONCORDAT_CA). The default is the CAs of the credentials, or
-	// without those the system's.
+	// CA is the path of a PEM file of trusted CAs (CONCORDAT_CA). It defaults to the CAs in the credentials, or else
+	// the system's.
 	CA string
-	// SigningKeys are the secrets that callers and services share (CONCORDAT_SIGNING_KEYS, separated by commas). Each has
-	// at least 32 printable ASCII characters, and the first signs the calls. Without one, a run can use only its own pools.
+	// SigningKeys are the secrets shared by callers and services (CONCORDAT_SIGNING_KEYS, separated by commas). Each
+	// key must be at least 32 printable ASCII characters. Calls are signed with the first key. Without a key, a run can
+	// use only its own pools.
 	SigningKeys []string
-	// Tracer records a span for each transaction, and passes it on to services and nodes. It may be nil.
+	// Tracer records a span for each transaction, and propagates it to services and nodes. It may be nil.
 	Tracer Tracer
 }
 
-// A Client begins and commits transactions. It is safe for concurrent use; a process needs one.
+// A Client begins and commits transactions. It is safe for concurrent use, so one per process is enough.
 type Client struct {
 	caller  *caller.Client
 	cluster *cluster.Client // nil in test mode
@@ -58,11 +59,11 @@ func (c *Client) Close() {
 	}
 }
 
-// A Branch is the work of one participant, as a payload that the participant prepares.
+// A Branch describes the work for one participant as a payload, which the participant executes and prepares.
 type Branch struct {
-	// Participant is the registered name.
+	// Participant is the name under which the participant is registered in the cluster.
 	Participant string
-	// Payload is encoded by [json.Marshal], to at most 64 KiB. Use a [json.RawMessage] for JSON text.
+	// Payload is encoded with [json.Marshal], and must not exceed 64 KiB. Use [json.RawMessage] for encoded JSON.
 	Payload any
 }
 
@@ -70,36 +71,38 @@ type Branch struct {
 type Result struct {
 	// ID is the id of the transaction, or of its last run.
 	ID string
-	// Committed is true unless there is an error, or the function has joined a run that has not ended yet.
+	// Committed is false after an error, and for a nested function, whose enclosing run has not committed yet.
 	Committed bool
 	// OnePhase is true if the run has committed without the cluster: see [WithOnePhaseCommit].
 	OnePhase bool
-	// Pending names the participants that have not applied the commit yet, so that a read there may not see it.
-	// They will apply it.
+	// Pending lists the participants that have not applied the commit yet. They will apply it, but until then, reads
+	// from them may not see the changes.
 	Pending []string
-	// Results has the result of each payload that returned one, by participant. One that is not JSON is a string in base64.
+	// Results maps each participant to the result of its payload, if it returned one. A result that is not JSON is
+	// represented as a base64-encoded JSON string.
 	Results map[string]json.RawMessage
 }
 
-// Transaction calls f, and commits all that f has done with its context, or nothing: statements on wrapped pools, calls
-// through [Transport], and the payloads of [AddBranch]. It returns when every branch is committed, so the next read
-// sees it, or after about 5 s with [Result.Pending].
+// Transaction calls f and atomically commits everything that f did with its context: statements on wrapped pools, calls
+// through [Transport], and payloads added with [AddBranch]. It waits until every branch has committed, so subsequent
+// reads see the changes. If that takes more than about 5 s, it lists the remaining participants in [Result.Pending].
 //
-// If f returns an error or panics, all is rolled back, and Transaction returns that error or panics too. After a
-// conflict it rolls back and retries f, until the deadline of ctx, or for 30 s if it has none. So f must have no other
-// effects; see [AfterCommit] and [WithMaxRetries]. All other errors are an [*Error], which wraps the error of f if there
-// was one.
+// If f returns an error or panics, everything is rolled back and the error or panic is propagated. After a conflict,
+// Transaction rolls back and calls f again, until ctx's deadline, or for 30 s if there is none. Because of these
+// retries, f must have no other side effects; see [AfterCommit] and [WithMaxRetries]. Any other error is an [*Error],
+// which wraps f's error if there was one.
 //
-// If ctx belongs to a run already, f joins that run, and an error of f makes it fail with [ErrRollbackOnly].
+// If ctx already belongs to a run, f joins that run. An error from f then fails the run with [ErrRollbackOnly].
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options ...Option) (Result, error) {
 	return public(c.caller.Transaction(ctx, f, collect(options)))
 }
 
-// Submit commits the payloads of 1 to 64 participants, or none of them. It repeats the request at other nodes until the
-// deadline of ctx, or for 30 s if it has none. If a participant rejects its payload, the error is [ErrAborted].
-// A repeated call [WithID] and the same payloads returns the first outcome.
+// Submit atomically commits payloads in 1 to 64 participants. If a node fails, it resends the request to other nodes
+// until ctx's deadline, or for 30 s if there is none. It returns [ErrAborted] if a participant rejects its payload.
+// Repeating a call with the same payloads and the same [WithID] returns the original outcome.
 //
-// Inside a run it is an error, because it would commit alone: use [AddBranch], or an [Outside] context.
+// Calling Submit inside a run is an error, because it would commit independently of the run. Use [AddBranch] instead,
+// or an [Outside] context if that is what you intend.
 func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Option) (Result, error) {
 	switch {
 	case request.From(ctx) != nil:
@@ -119,14 +122,16 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 	return public(c.caller.Submit(ctx, add, collect(options)))
 }
 
-// Get returns the result of a committed transaction. Otherwise the error is [ErrAborted], [ErrUnknownOutcome] while it
-// is undecided, [ErrNotFound], or says why the cluster did not answer until the deadline of ctx, or for 30 s.
-// The cluster logs no run that was rolled back before its commit, that only read, or that committed in one phase.
+// Get returns the result of a committed transaction. It returns [ErrAborted] if the transaction aborted,
+// [ErrUnknownOutcome] while it is undecided, and [ErrNotFound] if the cluster does not know the id. Any other error
+// explains why the cluster did not answer by ctx's deadline, or within 30 s if there is none.
+//
+// The cluster does not log runs that rolled back before requesting a commit, only read, or committed in one phase.
 func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 	return public(c.caller.Get(ctx, id))
 }
 
-// public gives a result and an error the types of this package. An error of the application stays as it is.
+// public converts a result and an error to this package's types. Application errors are returned unchanged.
 func public(result cluster.Result, err error) (Result, error) {
 	if e, ok := err.(*wire.Error); ok {
 		err = &Error{e.ID, e.Reason, e.Participant, e.Message, e.Kind, e.Causes}

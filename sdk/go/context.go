@@ -14,8 +14,8 @@ func InTransaction(ctx context.Context) bool {
 	return request.InTransaction(ctx)
 }
 
-// CurrentID returns the id of the transaction that ctx belongs to, in a caller or a service, or "" outside a run.
-// Write it to your log, to find the transaction that 'concordat tx list' and the console show.
+// CurrentID returns the id of the transaction in ctx, or "" outside a run. It works in both callers and services. Log
+// it to correlate your logs with 'concordat tx list' and the console.
 func CurrentID(ctx context.Context) string {
 	if r := request.From(ctx); r != nil {
 		return r.ID
@@ -23,10 +23,10 @@ func CurrentID(ctx context.Context) string {
 	return ""
 }
 
-// SetRollbackOnly makes the whole run fail with [ErrRollbackOnly], whatever the handler or function returns. Its further
-// statements and calls fail too. Use it for a failure that the status does not show, as in GraphQL.
+// SetRollbackOnly fails the whole run with [ErrRollbackOnly], regardless of what the handler or function returns.
+// Subsequent statements and calls fail too. Use it when the HTTP status does not reflect a failure, as in GraphQL.
 //
-// It returns [ErrNoTransaction] if nothing can be rolled back: outside a run, or after the response has started.
+// It returns [ErrNoTransaction] if there is nothing to roll back: outside a run, or after the response has started.
 func SetRollbackOnly(ctx context.Context) error {
 	r := request.From(ctx)
 	if r == nil {
@@ -35,13 +35,16 @@ func SetRollbackOnly(ctx context.Context) error {
 	return r.SetRollbackOnly("the application has called SetRollbackOnly", nil)
 }
 
-// Independent declares that the handler neither reads nor changes what other calls of the run have written to its
-// databases, as with one call for each item of an order. Each call is then a branch of its own, instead of
-// [ErrSecondCall]. It returns an error after the request's first statement, and does nothing outside a run.
-// A caller that shares a database with a service calls it too. To declare a whole route, use [Route.Independent].
+// Independent declares that the handler neither reads nor changes data written by the run's other calls, for example
+// when there is one call per order item. Each call then becomes a separate branch instead of failing with
+// [ErrSecondCall]. A caller that shares a database with a service must call it too. To declare a whole route
+// independent, use [Route.Independent].
 //
-// Independent calls do not see each other's writes, wait for each other's locks, and can lose updates. [WithHold] has none
-// of these risks. In a serializable transaction, the declaration fails with [ErrRollbackOnly].
+// Independent calls cannot see each other's writes, wait for each other's locks, and can lose updates. [WithHold]
+// avoids these risks.
+//
+// Independent returns an error after the request's first statement, and fails with [ErrRollbackOnly] in a serializable
+// transaction. It does nothing outside a run.
 func Independent(ctx context.Context) error {
 	if r := request.From(ctx); r != nil {
 		return r.Branches.Independent()
@@ -49,28 +52,27 @@ func Independent(ctx context.Context) error {
 	return nil
 }
 
-// Outside returns a context for work that takes no part in the run: its statements commit by themselves on another
-// connection, also on a strict pool, and its calls have no header. It is cancelled with ctx, so use
-// [context.WithoutCancel] too for work that outlives the request.
+// Outside returns a context for work that is not part of the run. Its statements use another connection and commit on
+// their own, even on a strict pool, and its calls carry no transaction header. The context is cancelled with ctx, so
+// add [context.WithoutCancel] for work that outlives the request.
 //
-// The work cannot see the request's rows before the commit. Start a background job that needs them from [AfterCommit],
-// or from a job queue in the database. Only the queue survives a crash.
+// The work cannot see the request's uncommitted rows. If a background job needs those rows, start it from [AfterCommit]
+// or from a database-backed job queue. Only the queue survives a crash.
 func Outside(ctx context.Context) context.Context { return request.Outside(ctx) }
 
-// AfterCommit calls f once the run has committed, unless a database transaction that is open now, and not read-only, is
-// rolled back. ctx has ended by then, so f gets an [Outside] context with the same values, and without a deadline. Its
-// statements commit by themselves, outside the transaction.
+// AfterCommit registers f to be called once the run has committed. The callback is discarded if an enclosing read-write
+// local transaction rolls back. Since ctx is cancelled by the time f runs, f receives an [Outside] context with the
+// same values and no deadline. Its statements commit on their own.
 //
-// Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or the
-// process ends; see [WaitForCallbacks]. Work that must not be lost belongs in a job queue in the database: see
-// docs/guides/job-queues.md.
+// Callbacks are best-effort. They run in registration order and at most once, and do not run if the outcome remains
+// unknown or the process exits; see [WaitForCallbacks]. If a callback panics, the panic is logged and the remaining
+// callbacks are skipped. Put work that must not be lost in a database-backed job queue; see docs/guides/job-queues.md.
 //
-// A panic in one is logged, and the remaining ones do not run.
-// In a caller, they run before [Client.Transaction] returns. In a service they run after the response, in a goroutine of
-// their own. The request must use a wrapped pool, because the service learns the outcome from its database.
+// In a caller, callbacks run before [Client.Transaction] returns. In a service, they run on a separate goroutine after
+// the response. The request must use a wrapped pool, because the service learns the outcome from its database.
 //
-// Outside a run it calls f immediately, because a context does not tell which database transaction its code belongs
-// to. So in code that also serves ordinary requests, call it after that transaction's Commit.
+// Outside a run, AfterCommit calls f immediately, because a context does not identify the enclosing database
+// transaction. In code that also serves ordinary requests, call it after that transaction's Commit.
 func AfterCommit(ctx context.Context, f func(context.Context)) error {
 	if r := request.From(ctx); r != nil {
 		return r.Effects.AfterCommit(bindCallback(ctx, f))
@@ -79,14 +81,14 @@ func AfterCommit(ctx context.Context, f func(context.Context)) error {
 	return nil
 }
 
-// AfterRollback calls f once the run or this request is known to be rolled back, so that f can undo what the database
-// cannot, such as an entry in a cache. If a database transaction that is open now is rolled back, f also runs after the
-// run's commit. In all else it is like [AfterCommit].
+// AfterRollback registers f to be called once the run or this request is known to have rolled back. Use it to undo
+// changes outside the database, such as a cache entry. If an enclosing local transaction rolls back, f is called even
+// when the run commits. The other rules of [AfterCommit] apply.
 //
-// Call it before the work that f undoes, because it returns an error if the run has failed already. Each run that is
-// retried has its own callbacks, and those of a service may run while the retry is in progress.
+// Register f before making the change, because AfterRollback returns an error if the run has already failed. Each retry
+// registers its own callbacks. A service may still be running the previous run's callbacks during the retry.
 //
-// Outside a run it does nothing, even if a database transaction is rolled back later.
+// Outside a run, AfterRollback does nothing, even if a database transaction rolls back later.
 func AfterRollback(ctx context.Context, f func(context.Context)) error {
 	if r := request.From(ctx); r != nil {
 		return r.Effects.AfterRollback(bindCallback(ctx, f))
@@ -99,9 +101,11 @@ func bindCallback(ctx context.Context, f func(context.Context)) func() {
 	return func() { f(Outside(context.WithoutCancel(ctx))) }
 }
 
-// AddBranch adds a payload to the run, for a participant that prepares it when the run commits. It is how a key-value
-// store or a TCC service takes part. Only the function of [Client.Transaction] may call it, once for each participant,
-// not for a database in which the run has a branch, and not in a serializable transaction.
+// AddBranch adds a payload to the run, which its participant prepares when the run commits. This is how a key-value
+// store or TCC service takes part.
+//
+// Only the function passed to [Client.Transaction] may call it, at most once per participant. It cannot be used for a
+// database in which the run already has a branch, or in a serializable transaction.
 func AddBranch(ctx context.Context, branch Branch) error {
 	r := request.From(ctx)
 	if r == nil {

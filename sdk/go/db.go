@@ -11,48 +11,51 @@ import (
 // A DBOption configures a wrapped pool.
 type DBOption func(*branch.Pool)
 
-// Lenient declares that statements with an unmarked context may commit by themselves, as they did before the pool was
-// wrapped. Start with it in an existing application: the pool logs each place that a strict one would refuse, once, with
-// package log. When you have changed those places, remove the option.
+// Lenient allows statements whose context is neither in a run nor marked as outside work. They commit on their own, as
+// they did before the pool was wrapped. Use this option while migrating an existing application: the pool uses package
+// log to report, once each, the call sites that a strict pool would reject. Remove the option when you have fixed them.
 //
-// A lenient pool refuses such a statement only on the goroutine on which [Service.Middleware] or [Client.Transaction] has
-// begun a transaction's work. On any other it commits outside the transaction, and only the log tells. That includes the
-// whole handler if a middleware further in starts a goroutine for it, as [net/http.TimeoutHandler] does; so put that one
-// outside Service.Middleware.
+// A lenient pool still rejects such a statement on the goroutine where [Service.Middleware] or [Client.Transaction]
+// began the transaction's work. On other goroutines, the statement commits outside the transaction and is only logged.
+// This affects the entire handler if an inner middleware runs it on a new goroutine, as [net/http.TimeoutHandler] does,
+// so install such middleware outside Service.Middleware.
 func Lenient() DBOption { return func(p *branch.Pool) { p.Lenient = true } }
 
-// TenantFrom declares how the pool's connector or hooks choose a tenant, schema or database from the context with which a
-// connection is taken. A request takes one connection from each pool, and keeps it for all calls [WithHold]. So the run
-// fails if tenant returns another value for a later statement. tenant must be safe for concurrent use.
+// TenantFrom declares that the pool's connector or hooks select a tenant, schema or database from the context. The
+// tenant function must return that selection, and must be safe for concurrent use.
 //
-// Without this option, such a statement runs as the first tenant, unnoticed.
+// A request acquires only one connection per pool, and with [WithHold], all calls share that connection. The run
+// therefore fails if tenant returns a different value for a later statement. Without this option, that statement would
+// silently run as the first tenant.
 func TenantFrom(tenant func(context.Context) string) DBOption {
 	return func(p *branch.Pool) { p.TenantFrom = tenant }
 }
 
-// WithParticipant names the pool's participant. It is needed only if several agents share the database.
-// Wrapping panics unless the name has 1 to 64 of [a-z0-9-].
+// WithParticipant sets the pool's participant name. It is needed only if several agents share the database. The name
+// must be 1 to 64 characters from [a-z0-9-], or wrapping the pool panics.
 func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Participant = name } }
 
-// WrapDB returns a pool whose statements take part in the run of their context. Outside a run it works like db.
+// WrapDB returns a pool whose statements take part in the run in their context. Outside a run, it behaves like db.
+//
 // The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
-// WrapDB panics for a well-known driver of another database, such as SQLite, unless a test has called [NewTestClient].
-// Any other driver that does not fit, or whose error codes cannot be read, is refused at its first use in a run.
+// WrapDB panics if it recognizes the driver of another database, such as SQLite, unless a test has called
+// [NewTestClient]. Other unsupported drivers, including those whose error codes cannot be read, are rejected on their
+// first use in a run.
 //
-// The pool is strict, unless it has the option [Lenient]: a statement that has lost its context fails with
-// [ErrNoTransaction], instead of committing outside the transaction. It accepts the context of a run, that of any request
-// behind [Service.Middleware], and that of an [AfterCommit] callback or of [Outside]. Migrations can also keep using db.
-// While a handler is in [Client.Transaction], it refuses the handler's own context. Ping, Prepare and SELECT VERSION()
-// always work.
+// Unless you pass [Lenient], the pool is strict: a statement that has lost its context fails with [ErrNoTransaction]
+// instead of committing outside the transaction. A strict pool accepts contexts from a run, from any request behind
+// [Service.Middleware], from an [AfterCommit] callback, and from [Outside]. While a handler is inside
+// [Client.Transaction], it must use the function's context instead of its own. Ping, Prepare and SELECT VERSION() are
+// always allowed, and migrations can keep using db directly.
 //
-// In a run, all statements of a request share one connection and one database transaction, and run one at a time.
-// BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while rows are open,
-// those rows are read into memory. If the context of a statement ends while it runs, most drivers close the connection,
-// and the request cannot commit.
+// Inside a run, a request's statements share one connection and one database transaction, and execute one at a time.
+// BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while earlier rows
+// are still open, those rows are buffered in memory. If a statement's context is cancelled during execution, most
+// drivers close the connection, and the request cannot commit.
 //
-// The connections stay those of db, so set SetMaxOpenConns and the other limits on db. On the returned pool they do not
-// reach the connections; it logs a warning if it notices that. Also use db for Stats, and [Raw] instead of [sql.Conn.Raw].
-// Closing the returned pool closes db.
+// The real connections still belong to db, so call Stats, SetMaxOpenConns and the other limit setters on db. Limits on
+// the returned pool do not apply to the real connections, and cause a warning if they are detected. Use [Raw] instead
+// of [sql.Conn.Raw]. Closing the returned pool also closes db.
 func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 	return sqldb.Wrap(db, func(p *branch.Pool) {
 		for _, option := range options {
@@ -61,11 +64,13 @@ func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 	})
 }
 
-// Raw is like [sql.Conn.Raw] for a connection of a wrapped pool: it calls f with the connection of the real driver, as
-// pgx's CopyFrom needs. In a run, that is the branch's connection. f must not end a transaction or use a wrapped pool.
+// Raw is like [sql.Conn.Raw] for a connection from a wrapped pool. It calls f with the underlying driver's connection,
+// as needed for pgx's CopyFrom. Inside a run, this is the branch's connection. f must not end a transaction or use a
+// wrapped pool.
 //
-// The library cannot see whether f sets a tenant or a role. So the run fails if other work could inherit one: statements
-// on another connection before c is closed, a later call [WithHold], or anything after a transaction that is open on c.
+// The library cannot see whether f sets a tenant or role, so it fails the run if other work could inherit one. This
+// applies to statements on another connection before c is closed, to later calls with [WithHold], and to anything that
+// follows a transaction that is open on c.
 func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 	return sqldb.Raw(ctx, c, f)
 }

@@ -1,8 +1,8 @@
-// Package concordat makes the work of several services and databases one transaction: all of it commits, or none.
-// The application keeps its own pool, driver and ORM. The package needs only the standard library.
+// Package concordat combines the work of several services and databases into one atomic transaction. Your application
+// keeps its own pool, driver and ORM. The package depends only on the standard library.
 //
 // Only HTTP and unary gRPC calls carry a transaction. Work behind any other transport, such as a message queue, commits
-// alone, even if the caller rolls back.
+// on its own, even if the caller rolls back.
 //
 // # Start
 //
@@ -18,9 +18,9 @@
 //
 // # A service
 //
-// A service wraps its pool with [WrapDB], and its router with [Service.Middleware]. It shares a key with its callers, in
-// CONCORDAT_SIGNING_KEYS, and joins only transactions that are signed with it. It needs no port, certificate or
-// registration, and never talks to the cluster.
+// A service wraps its pool with [WrapDB] and its router with [Service.Middleware]. It shares a key with its callers
+// through CONCORDAT_SIGNING_KEYS, and joins only transactions signed with that key. It needs no extra port, certificate
+// or registration, and never contacts the cluster.
 //
 //	db.SetMaxIdleConns(16) // set limits first: those of the wrapped pool do not reach the connections
 //	db = concordat.WrapDB(db)
@@ -29,31 +29,32 @@
 //	}})
 //	http.ListenAndServe(":8080", service.Middleware(mux))
 //
-// Only the routes that it names take part, and the others refuse a transaction with status 403; see [ServiceConfig].
+// Only the listed routes take part. Other routes refuse transactions with status 403; see [ServiceConfig].
 //
-// A request is one database transaction, your own transactions are savepoints in it, and only the database rolls back.
-// So check each route for caches, files and messages, with docs/guides/existing-code.md. With MariaDB or MySQL, also
-// declare an isolation level in [ServiceConfig.Default], usually sql.LevelReadCommitted; docs/guides/mysql.md says why.
+// Each request runs as one database transaction, in which your own transactions become savepoints. A rollback undoes
+// only database changes, so review each route's use of caches, files and messages; see docs/guides/existing-code.md.
+// With MariaDB or MySQL, also declare an isolation level in [ServiceConfig.Default], usually sql.LevelReadCommitted.
+// See docs/guides/mysql.md for the reason.
 //
-// Handlers must pass the request's context to every statement: db.ExecContext(ctx, …), GORM's db.WithContext(ctx),
-// sqlc's queries. A statement without that context would commit outside the transaction, so it fails with
-// [ErrNoTransaction], also in an ordinary request: the pool is strict.
+// Handlers must pass the request's context to every statement, whether they use db.ExecContext(ctx, …), GORM's
+// db.WithContext(ctx) or sqlc's queries. A statement without that context would commit outside the transaction. The
+// pool is therefore strict: such a statement fails with [ErrNoTransaction], even in an ordinary request.
 //
-// A background job cannot see the rows of its request before the commit. Start it from [AfterCommit], or from a job queue in
-// the database; only the queue survives a crash. For work that needs none of those rows, such as a migration, mark the
-// context with [Outside], or use the pool that you have passed to WrapDB.
+// A background job cannot see its request's rows before the commit. Start it from [AfterCommit] or from a
+// database-backed job queue; only the queue survives a crash. For work that needs none of those rows, such as a
+// migration, mark the context with [Outside] or use the original pool.
 //
-// In an existing application, start with the option [Lenient]. A strict pool would break the requests and jobs that pass no
-// context, although they have no transaction. A lenient one runs them as before, and logs each such place once.
+// In an existing application, start with the [Lenient] option. A strict pool would break requests and jobs that pass no
+// context, even if they are not in a transaction. A lenient pool runs them as before, and logs each call site once.
 //
-// If the handler answers with a status below 400, its work is prepared: stored, and ready for the caller's commit.
-// Otherwise it is rolled back. A request without a transaction fails on a route with [Require], and otherwise
-// commits by itself, as before.
+// If the handler responds with a status below 400, its work is prepared: stored durably, ready for the caller's commit.
+// Otherwise it is rolled back. A request without a transaction commits on its own as before, unless its route uses
+// [Require].
 //
 // # A caller
 //
-// A caller runs a function in [Client.Transaction]. The function uses wrapped pools of its own, and calls services
-// through [Transport]. A service may call further services in the same way.
+// A caller passes a function to [Client.Transaction]. The function can use its own wrapped pools, and call services
+// through [Transport]. A service can call further services in the same way.
 //
 //	services := &http.Client{Transport: concordat.Transport(nil)}
 //	_, err := client.Transaction(ctx, func(ctx context.Context) error {
@@ -72,12 +73,12 @@
 //		return nil
 //	})
 //
-// If the work is known in advance, [Client.Submit] sends it to the participants as payloads, in one request.
+// If the work is known in advance, [Client.Submit] sends it to the participants as payloads, in a single request.
 //
 // # Calling one service twice
 //
-// By default, each call is prepared when it returns. A second call could not read the writes of the first, so it fails
-// with [ErrSecondCall]. With [WithHold], the service holds its database transaction open between the calls:
+// By default, each call is prepared when it returns. A second call could not see the first call's writes, so it fails
+// with [ErrSecondCall]. With [WithHold], the service keeps its database transaction open between calls:
 //
 //	_, err := client.Transaction(ctx, func(ctx context.Context) error {
 //		id, err := orders.Create(ctx)
@@ -87,66 +88,72 @@
 //		return orders.AddLine(ctx, id, "tea") // sees the new order
 //	}, concordat.WithHold())
 //
-// Also use it to read in one call and write in the next, because only then can the database prevent a lost update.
-// That also covers "GET gives 404, so POST": a failed call loses its writes, but the service keeps its snapshot.
+// Also use a hold if you read in one call and write in the next, because only then can the database prevent a lost
+// update. This includes sending a POST after a GET returns 404: a failed call's writes are rolled back, but the service
+// keeps its snapshot.
 //
-// The service needs a [ServiceConfig.Name]. It needs no sticky sessions: a call is sent again until it reaches the right
-// replica. The caller ends the hold with an OPTIONS request, so put the middleware outside the router, CORS and
-// authentication, and let your API gateway pass that method.
+// The service needs a [ServiceConfig.Name]. It does not need sticky sessions, because a call is resent until it reaches
+// the right replica. The caller ends the hold with an OPTIONS request, so install the middleware outside the router,
+// CORS and authentication, and allow that method in your API gateway.
 //
 // # Retries, deadlocks and errors
 //
-// Two transactions can deadlock across two databases, and neither database sees that. So the function waits only about a
-// second for a lock, and is then rolled back and retried. One execution of the function is called a run. A retry would
-// repeat side effects, so leave them to [AfterCommit] and [AfterRollback], or turn retries off with [WithMaxRetries].
-// Callbacks are best effort. For a message that must not be lost, see docs/guides/job-queues.md.
+// Two transactions can deadlock across two databases without either database noticing. The function therefore waits
+// only about a second for a lock before it is rolled back and retried. One execution of the function is called a run.
 //
-// A call that answers with a status of 400 or more is rolled back alone, and the transaction may go on without it. So
-// check the status, and return an error if the transaction needs that work.
+// A retry repeats the function's side effects, so move them to [AfterCommit] and [AfterRollback], or disable retries
+// with [WithMaxRetries]. Callbacks are best-effort. For a message that must not be lost, see docs/guides/job-queues.md.
 //
-// A run has 10 s; see [WithTimeout]. It keeps its locks until it ends, so do slow work outside.
+// If a call returns a status of 400 or higher, only that call is rolled back, and the transaction can still commit.
+// Check the status, and return an error if the transaction needs that work.
 //
-// After [ErrUnknownOutcome] the transaction may have committed. Ask [Client.Get], or pass an idempotency key to [WithID]
-// and call again.
+// A run times out after 10 s by default; see [WithTimeout]. It holds its locks until it ends, so do slow work before or
+// after the transaction.
 //
-// To see why a transaction has rolled back, look for its name in the console or in 'concordat tx list'; see [WithName].
+// After [ErrUnknownOutcome], the transaction may have committed. Look up the outcome with [Client.Get]. If you passed
+// an idempotency key to [WithID], you can also repeat the call with the same key.
+//
+// To see why a transaction rolled back, search for its name in the console or in 'concordat tx list'; see [WithName].
 //
 // # Local transactions
 //
-// Your code may still call BeginTx, Commit and Rollback. In a run, such a local transaction becomes a savepoint, because
-// its work must stay open until the global commit. Rollback and SET LOCAL work as before. If a PostgreSQL function changes
-// a setting, declare its scope as docs/guides/postgres.md shows.
+// Your code can still call BeginTx, Commit and Rollback. Inside a run, such a local transaction becomes a savepoint,
+// because its work must stay open until the global commit. Rollback and SET LOCAL work as before. If a PostgreSQL
+// function changes a setting, declare its scope as shown in docs/guides/postgres.md.
 //
-// All local transactions of a request share one connection. So once one has written, a statement of another goroutine waits
-// for its end, as for a lock. After the run's lock timeout, a write fails with [ErrConflict], and a query runs. Such a
-// query sees the uncommitted writes of the open transaction, and so does one of that transaction's own goroutine.
+// All local transactions in a request share one connection. Once one of them has written, statements on other
+// goroutines wait for it to end, as they would for a lock. After the run's lock timeout, a waiting write fails with
+// [ErrConflict], while a waiting query proceeds. That query sees the open transaction's uncommitted writes, as does any
+// query on the transaction's own goroutine.
 //
-// In PostgreSQL, each write outside a local transaction has a savepoint too. Many of them slow down other sessions, so the
-// library logs a warning at the 64th. Put one local transaction around such a loop.
+// In PostgreSQL, each write outside a local transaction also gets a savepoint. Large numbers of these slow down other
+// sessions, so the library logs a warning at the 64th. If you write in a loop, wrap the loop in one local transaction.
 //
-// A savepoint cannot imitate everything. These fail the run with [ErrRollbackOnly], and the error says what to do:
+// Savepoints cannot emulate everything. The following fail the run with [ErrRollbackOnly] and an explanation:
 //
-//   - a write with db.ExecContext or a second transaction, while the goroutine's first transaction has uncommitted writes;
-//   - a transaction that reads and then writes, if another has written in between and the isolation level forbids a lost update;
-//   - a Rollback of writes that another transaction may have read;
-//   - a Rollback after the transaction has called a service that wrote, because that work would still commit;
-//   - a stricter isolation level after the first statement (see [Route] and [WithIsolation]);
-//   - in MariaDB and MySQL, a transaction after an earlier read, unless you declare an isolation level;
-//   - GET_LOCK, a pg_advisory_lock that the request does not release, or NOTIFY.
+//   - Writing with db.ExecContext or a second transaction while the goroutine's first transaction has uncommitted
+//     writes.
+//   - Reading and then writing in one transaction, if another wrote in between and the isolation level forbids lost
+//     updates.
+//   - Rolling back writes that another transaction may have read.
+//   - Rolling back after calling a service that wrote, because the service's work would still commit.
+//   - Requesting a stricter isolation level after the first statement (see [Route] and [WithIsolation]).
+//   - In MariaDB and MySQL, starting a transaction after an earlier read, unless you declare an isolation level.
+//   - Using GET_LOCK, NOTIFY, or a pg_advisory_lock that the request does not release.
 //
 // # Tenants
 //
-// A request takes one connection from each pool, with the context of its first statement. So a connector or driver hook
-// that chooses a database or tenant from the context is asked once, also for all calls of a hold. Declare that with
-// [TenantFrom]: the run then fails if a later statement has another tenant in its context. The library cannot see into a
-// connector, so without the declaration that statement would run as the first tenant. To use several tenants, set each with
-// SET LOCAL instead.
+// A request acquires one connection per pool, using the context of its first statement. A connector or driver hook that
+// selects a database or tenant from the context therefore runs only once per request, or once per hold. Declare such a
+// hook with [TenantFrom], so that the run fails if a later statement's context names a different tenant. The library
+// cannot inspect a connector, so without the declaration, that statement would run as the first tenant. To use several
+// tenants, select each with SET LOCAL instead.
 //
 // # Unit tests
 //
-// [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry it runs each function
-// twice, so the test notices a side effect that a retry would repeat. Call it before you make a service without a key, or
-// wrap a pool of SQLite:
+// [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry, it runs each function
+// twice to expose side effects that a retry would repeat. Call it before you create a service without a key, or wrap an
+// SQLite pool:
 //
 //	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
 //	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {
@@ -155,7 +162,7 @@
 //
 // # Tracing
 //
-// With the module concordatotel, one OpenTelemetry trace runs from the caller through its services to the cluster:
+// With the concordatotel module, a single OpenTelemetry trace covers the caller, its services and the cluster:
 //
 //	tracer := concordatotel.Tracer(otel.GetTracerProvider())
 //	client, err := concordat.NewClient(concordat.Config{Tracer: tracer})
@@ -196,17 +203,17 @@
 //
 // # Patches and guesses
 //
-// The library patches nothing. Go has no API for the following, so it looks for itself:
+// The library patches nothing, but it uses these heuristics where Go offers no API:
 //
-//   - It identifies a goroutine by the number in the first line of its stack trace. That tells whether a statement can wait for
-//     an open transaction, whether a callback belongs to one that rolls back, and whether a call or a statement on a [Lenient]
-//     pool has lost its context.
-//   - The log of a [Lenient] pool names the calls on the stack that belong to the main module.
-//   - If no adapter watches a request, it looks for gin and Echo in the call stack, and then refuses the commit.
-//     It also recognizes Echo's response by its methods, which only chooses between two errors.
-//   - The adapter of gin recognizes gin's recoveries by their names, and refuses a request if one comes after it.
-//   - When the body of a redirect is closed, it looks for http.Client.Do in the call stack. The client has then rejected the
-//     redirect, and the service's writes must not commit.
-//   - It knows that the errors of pgx and lib/pq have a SQLSTATE. It tests any other driver, with one harmless error.
-//   - Without [WithName], a transaction is named after its function. Only reports and lock timeouts depend on that.
+//   - It identifies a goroutine by the number in the first line of its stack trace. This determines whether a statement
+//     can wait for an open transaction, whether a callback belongs to a transaction that rolls back, and whether a call
+//     or a statement on a [Lenient] pool has lost its context.
+//   - A [Lenient] pool identifies a call site by the stack frames that belong to the main module.
+//   - If no adapter watches a request, it searches the call stack for gin and Echo, and refuses to commit if it finds
+//     them. It also recognizes Echo's response type by its methods, but only to choose between two errors.
+//   - The gin adapter recognizes gin's recovery middleware by name, and refuses a request if it is installed too late.
+//   - When a redirect's body is closed, it searches the call stack for http.Client.Do. This detects a redirect that the
+//     client has rejected, after which the service's writes must not commit.
+//   - It assumes that pgx and lib/pq errors expose a SQLSTATE, and tests other drivers by provoking one harmless error.
+//   - Without [WithName], a transaction is named after its function. This affects only reports and lock timeouts.
 package concordat

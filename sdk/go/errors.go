@@ -2,40 +2,44 @@ package concordat
 
 import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
-// The kinds of errors, for [errors.Is]. Except after ErrAlreadyCommitted and ErrUnknownOutcome, a transaction that
-// returns an error has committed nothing.
+// Sentinel errors for use with [errors.Is]. A transaction that returns an error has committed nothing, unless the error
+// is ErrAlreadyCommitted or ErrUnknownOutcome.
 //
-// The cause and remedy of each message are in
+// For the cause and remedy of each message, see
 // https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
 var (
-	// ErrConflict means a lock timeout, a deadlock, a serialization failure, a service that has lost the work that it held,
-	// or a run that the cluster has refused, as after a database's failover. [Client.Transaction] retries, and returns it
-	// only when no retry is left.
+	// ErrConflict indicates a failure that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost
+	// hold, or a refusal by the cluster, for example after a database failover. [Client.Transaction] returns it only
+	// when no retries remain.
 	ErrConflict = wire.ErrConflict
-	// ErrSecondCall means that two calls have used one database in separate database transactions. For one service,
-	// see [WithHold]. For two, or a service and the caller, see [Route.Independent].
+	// ErrSecondCall means that two calls used the same database in separate database transactions. If both went to one
+	// service, see [WithHold]. If two services, or a service and the caller, share a database, see [Route.Independent].
 	ErrSecondCall = wire.ErrSecondCall
-	// ErrMissingReceipt means that a call succeeded without receipts, so the service may have committed its work alone.
+	// ErrMissingReceipt means that a call succeeded without receipts, so the service may have committed its work
+	// outside the transaction.
 	ErrMissingReceipt = wire.ErrMissingReceipt
-	// ErrRollbackOnly means that something else forbids the commit. The message says what.
+	// ErrRollbackOnly means that the run cannot commit for some other reason, which the message explains.
 	ErrRollbackOnly = wire.ErrRollbackOnly
-	// ErrAborted means that the cluster has logged ABORT, for example because a participant rejected its payload.
+	// ErrAborted means that the cluster decided to abort, for example because a participant rejected its payload.
 	ErrAborted = wire.ErrAborted
-	// ErrAlreadyCommitted means that another call has committed the id of [WithID].
+	// ErrAlreadyCommitted means that a transaction with the id passed to [WithID] has already committed.
 	ErrAlreadyCommitted = wire.ErrAlreadyCommitted
-	// ErrUnknownOutcome means that the transaction commits or rolls back completely, and [Client.Get] tells which.
-	// If its [Error.Reason] starts with HEURISTIC, a database has lost a branch or somebody has settled one by hand: the
-	// work may be done in part, and an operator must check the data. If it is ONE_PHASE, the answer to a one-phase commit
-	// was lost: the cluster has no record, so only the data tell. See [WithOnePhaseCommit].
+	// ErrUnknownOutcome means that the caller could not determine whether the transaction committed. Normally it still
+	// commits or rolls back atomically, and [Client.Get] reports the outcome. [Error.Reason] identifies two exceptions:
+	//
+	//   - A reason that starts with HEURISTIC: a database lost a branch, or a branch was settled by hand. The
+	//     transaction may have partially committed, and an operator must check the data.
+	//   - ONE_PHASE: the response to a one-phase commit was lost. The cluster keeps no record of such commits, so you
+	//     must inspect the data. See [WithOnePhaseCommit].
 	ErrUnknownOutcome = wire.ErrUnknownOutcome
-	// ErrNoTransaction means that the work needs a run, and its context has none or one that has ended.
+	// ErrNoTransaction means that the operation requires a run, but its context has none or the run has ended.
 	ErrNoTransaction = wire.ErrNoTransaction
-	// ErrNotFound means that the cluster does not know the id. A delayed Submit may still begin it.
+	// ErrNotFound means that the cluster does not know the id. A delayed request could still start the transaction.
 	ErrNotFound = wire.ErrNotFound
 )
 
-// Error is an error of a [Client], other than one that the transaction's function returned. It wraps its kind, if it has
-// one, and its causes.
+// Error is the type of all errors from a [Client], except those returned by the transaction function itself. It wraps
+// the matching sentinel error, if any, and the underlying causes.
 type Error struct {
 	// ID is the id of the transaction, if it has one.
 	ID string
@@ -43,7 +47,7 @@ type Error struct {
 	Reason string
 	// Participant is the participant in which the transaction failed, if that is known.
 	Participant string
-	// Message says what happened.
+	// Message describes what happened.
 	Message string
 
 	kind   error
@@ -52,7 +56,7 @@ type Error struct {
 
 func (e *Error) Error() string { return e.internal().Error() }
 
-// Unwrap returns the kind and the causes.
+// Unwrap returns the sentinel error and the causes.
 func (e *Error) Unwrap() []error { return e.internal().Unwrap() }
 
 func (e *Error) internal() *wire.Error {

@@ -6,40 +6,41 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/adapters/nethttp"
 )
 
-// Middleware lets the routes of [ServiceConfig] take part in their callers' transactions. Put it around the router, or pass
-// it to Echo's WrapMiddleware. A request without a transaction commits by itself, and a strict pool accepts its context.
-// A transaction that cannot be verified, or that reaches another route, gets status 403, and the handler does not run.
+// Middleware lets the routes in [ServiceConfig] take part in their callers' transactions. Wrap your router with it, or
+// pass it to Echo's WrapMiddleware. A request without a transaction commits on its own, and strict pools accept its
+// context. If a transaction cannot be verified or targets an unlisted route, the response is 403 and the handler does
+// not run.
 //
-// Handlers do not see [TransactionHeader], and a response in a transaction has "Cache-Control: no-store".
+// [TransactionHeader] is hidden from handlers, and transactional responses carry "Cache-Control: no-store".
 //
-// In a transaction, it buffers the response until the handler returns. If the status is below 400 and there is no
-// grpc-status other than 0, it prepares the handler's work and adds the receipts. Otherwise, and after a panic, a
-// cancellation or the timeout, it rolls back. If the work cannot commit, it replaces a successful response by status 409
-// or 500. A handler that reports a failure in any other way must call [SetRollbackOnly].
-// gin and Echo also need the module concordatgin or concordatecho.
+// In a transaction, the middleware buffers the response until the handler returns. If the status is below 400 and any
+// grpc-status is 0, it prepares the handler's work and adds the receipts. Otherwise it rolls back, as it also does
+// after a panic, cancellation or timeout. If the work cannot commit, a successful response is replaced with status 409
+// or 500. A handler that reports failure in any other way must call [SetRollbackOnly]. gin and Echo also need the
+// concordatgin or concordatecho module.
 //
-// A transaction [WithHold] ends with an OPTIONS request to the URL of its first call, which the middleware answers itself.
-// So it must come before whatever answers or rejects OPTIONS: the router, CORS and authentication.
+// A transaction that uses [WithHold] ends with an OPTIONS request to the URL of its first call, which the middleware
+// answers itself. Install it ahead of anything that answers or rejects OPTIONS, such as the router, CORS and
+// authentication.
 //
-// A handler that flushes or writes more than 1 MiB is prepared at that moment, and its later statements fail.
-// It cannot hijack the connection.
+// If a handler flushes or writes more than 1 MiB, its work is prepared at that point and later statements fail. A
+// handler in a transaction cannot hijack the connection.
 func (s *Service) Middleware(next http.Handler) http.Handler {
 	return nethttp.Middleware(s.service, next)
 }
 
-// Transport returns a transport that passes the run of a request's context on to services, and collects their receipts.
-// If base is nil, it uses [http.DefaultTransport]. Outside a run it works like base.
+// Transport returns a transport that propagates the run in a request's context to services, and collects their
+// receipts. If base is nil, it uses [http.DefaultTransport]. Outside a run, it behaves like base.
 //
-// A call without a response, or with a status of 400 or more, leaves nothing, and the run may continue. Any other
-// response must have receipts, or the call fails with [ErrMissingReceipt]. So make calls to servers that take no part
-// with an [Outside] context.
+// If a call gets no response, or a status of 400 or higher, its work does not commit and the run may continue. Any
+// other response must include receipts, or the call fails with [ErrMissingReceipt]. Use an [Outside] context to call
+// servers that do not take part. A redirect to another origin (scheme, host or port) fails the run.
 //
-// In a transaction [WithHold], it keeps each request body in memory, because it may have to try several replicas.
-// A redirect to another origin (scheme, host or port) fails the run.
+// With [WithHold], request bodies are buffered in memory, because a call may have to try several replicas.
 //
-// A call can also fail after its service has succeeded: the body breaks off, or CheckRedirect rejects the redirect.
-// If that service has written, return the error. Going on would commit those writes, so it ends in [ErrRollbackOnly].
-// It is fine to leave a body unread, and to stop at a redirect with [http.ErrUseLastResponse].
+// A call can also fail after the service has succeeded, if the body is truncated or CheckRedirect rejects a redirect.
+// If that service wrote anything, return the error. Continuing would commit those writes, so the run fails with
+// [ErrRollbackOnly]. It is fine to leave a body unread, or to stop at a redirect with [http.ErrUseLastResponse].
 func Transport(base http.RoundTripper) http.RoundTripper {
 	return nethttp.Transport(base)
 }

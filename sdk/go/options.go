@@ -12,58 +12,61 @@ import (
 // An Option configures one transaction.
 type Option func(*caller.Options)
 
-// WithID chooses the transaction's id, as an idempotency key: it commits at most once however often it is called, while
-// the cluster remembers the id (an hour by default). An id has 1 to 48 of [A-Za-z0-9._-], and starts with the prefix of the
-// client's grant. An abort that the cluster has logged uses up the id; an error of the function does not.
+// WithID sets the transaction id, which acts as an idempotency key. The transaction commits at most once, no matter how
+// often it is invoked, for as long as the cluster remembers the id (one hour by default).
+//
+// The id must be 1 to 48 characters from [A-Za-z0-9._-], and start with the prefix in the client's grant. It can be
+// reused after the function returns an error, but not after the cluster has logged an abort.
 func WithID(id string) Option { return func(o *caller.Options) { o.ID, o.ChosenID = id, true } }
 
-// WithTimeout limits each run, and with it how long a caller that dies can keep locks. The default is 10 s, and the
-// maximum 60 s. For [Client.Submit] it limits the time for voting: 50 ms to 60 s, 5 s by default.
+// WithTimeout sets the time limit for each run, which also bounds how long a crashed caller can hold locks. The default
+// is 10 s and the maximum is 60 s. For [Client.Submit], it limits the voting phase: 50 ms to 60 s, and 5 s by default.
 func WithTimeout(d time.Duration) Option { return func(o *caller.Options) { o.Timeout = d } }
 
-// WithMaxRetries limits how often the function runs again; 0 means one run. By default only the deadline limits that.
-// A run that will not be retried waits longer for a lock: a quarter to a half of its timeout.
+// WithMaxRetries limits the number of retries after a conflict. Zero disables retries. By default, the transaction
+// retries until its deadline. A run that cannot be retried waits longer for locks: 25% to 50% of its timeout.
 func WithMaxRetries(n int) Option { return func(o *caller.Options) { o.MaxRetries = n } }
 
-// WithName names the kind of transaction, for 'concordat tx list', the console and traces. It must not contain user data.
+// WithName names this kind of transaction in 'concordat tx list', the console and traces. Do not include user data.
 //
-// After a lock timeout, the client assumes for 10 s that transactions of this
-// name deadlock, and retries them instead of letting them wait. The default is the name of the function, so set one if a
-// shared wrapper passes the same function literal for different work.
+// After a lock timeout, the client assumes for 10 s that transactions with this name tend to deadlock, and retries them
+// quickly instead of letting them wait. The name defaults to the function's name, so set it explicitly if a shared
+// wrapper passes the same function literal for different kinds of work.
 func WithName(name string) Option { return func(o *caller.Options) { o.Name = name } }
 
-// WithIsolation sets the isolation level in the caller's own databases. By default the first statement or BeginTx
-// decides, and asking for a stricter level later fails the run. Services choose their own; see [Route].
+// WithIsolation sets the isolation level in the caller's own databases. By default, the first statement or BeginTx
+// determines the level, and requesting a stricter one later fails the run. Services choose their own level; see
+// [Route].
 //
-// [sql.LevelSerializable] makes the transaction serializable across all its databases, together with all others that ask
-// for it. Every route that it calls must declare that level too.
-// Such a transaction has more conflicts, which are retried, and what the function has read
-// is valid only once Transaction has succeeded. To go on after a failed call, or to call one database twice, it needs
-// [WithHold]. [AddBranch], [Independent] and read replicas fail with [ErrRollbackOnly], and so does a nested Transaction
-// that asks for this level in a weaker one. docs/guides/isolation.md says what holds.
+// [sql.LevelSerializable] makes the transaction serializable across all its databases, with respect to other
+// serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and retries,
+// and rely on what the function read only after Transaction has succeeded.
+//
+// A serializable transaction needs [WithHold] to continue after a failed call, or to reach one database in two calls.
+// [AddBranch], [Independent] and read replicas fail with [ErrRollbackOnly], as does a nested Transaction that requests
+// this level inside a weaker one. See docs/guides/isolation.md for the guarantees.
 func WithIsolation(level sql.IsolationLevel) Option {
 	return func(o *caller.Options) { o.Isolation = branch.LevelName(level) }
 }
 
-// WithHold lets the function call a service several times, as in "create an order, add a line, read it back". Each service
-// then holds its database transaction open between the calls, so they read each other's writes, and have the isolation
-// of that database. Without it, a second call fails with [ErrSecondCall].
+// WithHold allows the function to call a service more than once, for example to create an order, add a line and read it
+// back. Each service keeps its database transaction open between calls, so later calls see earlier writes, and the
+// database's isolation guarantees apply. Without this option, a second call fails with [ErrSecondCall].
 //
-// Every service needs a [ServiceConfig.Name], and keeps a connection until the transaction ends. Parallel calls run one after
-// the other, and the commit takes one more request to each service.
+// Every service needs a [ServiceConfig.Name], and occupies a connection until the transaction ends. Concurrent calls
+// run one at a time, and the commit takes one extra request per service.
 func WithHold() Option { return func(o *caller.Options) { o.Hold = true } }
 
-// WithOnePhaseCommit lets a run that has used only one wrapped pool commit there directly, without a prepare and without
-// the cluster. That is about twice as fast. It does not apply to a run that has started a call, has a payload, is serializable,
-// or has [WithID]; those commit as always. [Result.OnePhase] tells which way a run has committed.
+// WithOnePhaseCommit allows a run that used only one wrapped pool to commit directly, skipping the prepare and the
+// cluster. This is about twice as fast. A run still uses two-phase commit if it started a call, added a payload, is
+// serializable, or uses [WithID]. [Result.OnePhase] reports which protocol was used.
 //
-// Such a run is a local transaction, and gives up what the cluster's record provides:
-//   - [Client.Get], the console and the list of lost commits omit it.
-//   - If the answer to its commit is lost, the error is [ErrUnknownOutcome], and only the data tell the outcome.
-//     No callback runs then.
-//   - A former primary that still runs accepts it.
+// A one-phase commit is an ordinary database commit, of which the cluster keeps no record. As a result:
+//   - It does not appear in [Client.Get], the console or the list of lost commits.
+//   - If the database's response is lost, you get [ErrUnknownOutcome] and must inspect the data. No callbacks run.
+//   - A former primary that is still running after a failover will accept the commit.
 //
-// On a nested Transaction and in test mode, the option has no effect.
+// The option is ignored for a nested Transaction and in test mode.
 func WithOnePhaseCommit() Option { return func(o *caller.Options) { o.OnePhase = true } }
 
 func collect(options []Option) caller.Options {

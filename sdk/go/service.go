@@ -8,36 +8,39 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// Incoming says what a route does with its callers' transactions. With the zero value, it refuses them with status 403.
+// Incoming controls how a route treats its callers' transactions. The zero value refuses them with status 403.
 //
-// Only the database rolls back, and the caller decides whether it does. So before a route takes part, check it for
-// caches, files, messages and writes that must stay: see the guide "Adapting existing code".
+// The caller decides whether the route's work rolls back, and a rollback undoes only database changes. Before you
+// enable a route, review its use of caches, files and messages, and any writes that must survive a rollback. See the
+// guide "Adapting existing code".
 type Incoming int
 
 const (
 	// Accept joins a transaction whose header it can verify, and also serves requests without one.
 	Accept Incoming = iota + 1
-	// Require is like Accept, but answers a request without a transaction with status 400.
+	// Require is like Accept, but rejects requests without a transaction with status 400.
 	Require
-	// Ignore serves every request as if it had no transaction, so its work commits at once. It is for a route that only
-	// handles a gateway's subrequests, such as those of nginx's auth_request, which carry a copy of the caller's header.
+	// Ignore disregards the transaction header, so the request's work commits immediately. Use it for a route that only
+	// handles gateway subrequests, such as nginx's auth_request, which carry a copy of the caller's header.
 	Ignore
 )
 
-// A Route has the options for some requests of a [Service].
+// A Route contains the options for a group of a [Service]'s requests.
 type Route struct {
-	// Incoming says whether the route joins transactions.
+	// Incoming controls whether the route joins transactions.
 	Incoming Incoming
-	// Isolation is the isolation level of a request in a transaction. By default, the request's first statement or
-	// BeginTx decides, and asking for a stricter level later fails the run. Only a route with SERIALIZABLE joins a
-	// serializable transaction; see [WithIsolation]. Ordinary requests keep their level, so in PostgreSQL, move every
-	// writer of the route's tables to SERIALIZABLE before you declare it.
+	// Isolation is the isolation level for requests in a transaction. By default, the first statement or BeginTx
+	// determines the level, and requesting a stricter one later fails the run.
+	//
+	// Only a SERIALIZABLE route can join a serializable transaction; see [WithIsolation]. Ordinary requests keep their
+	// usual level, so in PostgreSQL, first move all code that writes the route's tables to SERIALIZABLE.
 	Isolation sql.IsolationLevel
-	// MaxTimeout lowers the run's timeout. The handler must return and the caller must commit within that time, or the
-	// work is rolled back. A deadline of the context limits only the handler.
+	// MaxTimeout caps the run's timeout. The handler must return and the caller must commit within this time, or the
+	// work is rolled back. In contrast, a context deadline limits only the handler.
 	MaxTimeout time.Duration
-	// Independent lets a request run beside other work of its transaction in the same database, as when two services share
-	// one. It is like calling [Independent] first in the handler, and has the same risks. The other work must declare it too.
+	// Independent lets a request share a database with other branches of its transaction, for example when two services
+	// use the same database. It is equivalent to calling [Independent] at the start of the handler, and carries the
+	// same risks. The other branches must be independent too.
 	Independent bool
 }
 
@@ -48,32 +51,33 @@ func (r Route) internal() request.Route {
 
 // ServiceConfig configures a [Service]. With the zero value, no route takes part.
 type ServiceConfig struct {
-	// Name lets the service take part in transactions that call it several times; see [WithHold]. It has 1 to 64 of
-	// [A-Za-z0-9._-], is the same in all replicas, and differs from that of every other service. The console shows it too.
+	// Name identifies the service in the console, and is required for transactions that use [WithHold]. It must be 1 to
+	// 64 characters from [A-Za-z0-9._-]. All replicas must use the same name, and no other service may use it.
 	Name string
-	// MaxHolds limits how many connections of each pool such transactions keep between their calls. If it is nil, the limit
-	// is three quarters of the pool's size, or 8 for a pool without a limit. 0 turns holding off.
+	// MaxHolds limits how many connections per pool can be held between calls. Zero disables holds. If it is nil, the
+	// limit is three quarters of the pool size, or 8 for a pool of unlimited size.
 	MaxHolds *int
 	// Tracer records a span for each request in a transaction. It may be nil.
 	Tracer Tracer
-	// SigningKeys are the secrets that callers and services share (CONCORDAT_SIGNING_KEYS, separated by commas). Each has
-	// at least 32 printable ASCII characters. All verify incoming transactions, and the first signs the service's own
-	// calls. A service needs one if any route accepts or requires transactions.
+	// SigningKeys are the secrets shared by callers and services (CONCORDAT_SIGNING_KEYS, separated by commas). Each
+	// key must be at least 32 printable ASCII characters. Incoming transactions are verified against all keys, and
+	// outgoing calls are signed with the first. A key is required if any route accepts or requires transactions.
 	SigningKeys []string
-	// Default applies to the requests that match none of Routes. With its zero value they refuse transactions, and with
-	// Route{Incoming: Accept} all routes take part.
+	// Default applies to requests that match no entry in Routes. The zero value refuses transactions. Set it to
+	// Route{Incoming: Accept} to let all routes take part.
 	Default Route
-	// Routes names the routes that take part, by pattern of [http.ServeMux] without a host: "POST /orders/{id}", "/admin/",
-	// or for gRPC "/shop.Orders/Create". A zero field is that of Default, and one of the two must set Incoming.
+	// Routes lists the routes that take part, keyed by [http.ServeMux] patterns without a host: "POST /orders/{id}",
+	// "/admin/", or "/shop.Orders/Create" for gRPC. Zero fields are inherited from Default. Incoming must be set either
+	// on the route or in Default.
 	Routes map[string]Route
 }
 
 // A Service joins the transactions of its callers. It is safe for concurrent use, and never talks to the cluster.
 type Service struct{ service *request.Service }
 
-// NewService returns an error for an invalid option, such as a missing or short key, or a pattern with a host or with a
-// wildcard such as :id. A test needs no key if it has called [NewTestClient] before.
-// Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts with another.
+// NewService creates a Service. It returns an error for an invalid configuration, such as a missing or short key, or a
+// pattern with a host or an :id wildcard. Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts
+// with another. Tests need no key if they call [NewTestClient] first.
 func NewService(config ServiceConfig) (*Service, error) {
 	routes := map[string]request.Route{}
 	for pattern, route := range config.Routes {
@@ -89,16 +93,16 @@ func NewService(config ServiceConfig) (*Service, error) {
 	return &Service{service}, nil
 }
 
-// Drain is the first step of a graceful stop. The service begins no more holds, so callers try another replica, and Drain
-// waits until the transactions whose work it holds have ended. Their remaining calls must still arrive, so call it before
-// [http.Server.Shutdown].
+// Drain begins a graceful shutdown. It refuses new holds, so that callers try another replica, and waits for the open
+// holds to end. Call it before [http.Server.Shutdown], because callers must still be able to reach their holds.
 //
-// If ctx ends first, Drain rolls that work back, and returns the error of ctx. The callers then get [ErrConflict], and retry.
+// If ctx is done first, Drain rolls back the remaining holds and returns ctx's error. Their callers then get
+// [ErrConflict] and retry.
 func (s *Service) Drain(ctx context.Context) error { return s.service.Drain(ctx) }
 
-// WaitForCallbacks waits until the callbacks of [AfterCommit] and [AfterRollback] of all requests that this process has served
-// have run or were dropped. For a graceful stop, call it after [http.Server.Shutdown] and before closing the pools.
+// WaitForCallbacks waits until the [AfterCommit] and [AfterRollback] callbacks of all requests served so far have run
+// or been discarded. During a graceful shutdown, call it after [http.Server.Shutdown] and before closing the pools.
 //
-// That takes as long as the callers need to decide, and at most a minute beyond their timeouts. If ctx ends first, it
-// returns that error.
+// The wait lasts until those transactions are decided, but at most a minute beyond their timeouts. If ctx is done
+// first, WaitForCallbacks returns ctx's error.
 func WaitForCallbacks(ctx context.Context) error { return request.WaitForCallbacks(ctx) }

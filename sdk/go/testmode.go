@@ -7,24 +7,25 @@ import (
 
 // TestConfig configures [NewTestClient]. The zero value is valid.
 type TestConfig struct {
-	// ForceRetry rolls back the first run of every transaction that may retry, after its function has succeeded. That
-	// exposes side effects that a retry would repeat.
+	// ForceRetry forces one retry of every retryable transaction, by rolling back its first run after the function
+	// succeeds. This exposes side effects that a retry would repeat.
 	ForceRetry bool
-	// OnBranch, unless it is nil, receives each payload of a transaction that has committed, as a [encoding/json.RawMessage].
+	// OnBranch, if not nil, is called for each payload of a committed transaction. The payload is an
+	// [encoding/json.RawMessage].
 	OnBranch func(Branch)
 }
 
-// NewTestClient returns a client for the application's tests. It needs no cluster, agent or key, and works with any
-// database that has savepoints, and with mocks of database/sql. Nothing else turns this mode on.
+// NewTestClient returns a client for application tests. It needs no cluster, agent or signing key, and works with
+// database/sql mocks and any database that supports savepoints. This is the only way to enable test mode.
 //
-// Call it before [NewService] and [WrapDB], which from then on accept a missing key and any driver in this process.
-// Routes with [Require] then also serve requests without a transaction.
+// Call it before [NewService] and [WrapDB]. For the rest of the process, they then accept a missing key and any driver,
+// and routes with [Require] also serve requests without a transaction.
 //
-// A run is an ordinary transaction in each wrapped pool. If the function succeeds, they commit independently, which is
-// not atomic, and the callbacks run. Calls have no header and need no receipts. To test a handler in a transaction, call
-// its ServeHTTP in the function, with a request that has the function's context.
+// A run becomes an ordinary transaction in each wrapped pool. If the function succeeds, these transactions commit
+// separately, not atomically, and then the callbacks run. Calls carry no header and need no receipts. To test a handler
+// in a transaction, call its ServeHTTP inside the function, with a request that carries the function's context.
 //
-// docs/guides/testing.md says how the mode differs from production.
+// See docs/guides/testing.md for the differences from production.
 func NewTestClient(config TestConfig) *Client {
 	return &Client{caller: caller.NewTestClient(config.ForceRetry, func(p wire.Payload) {
 		if config.OnBranch != nil {

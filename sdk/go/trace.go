@@ -5,12 +5,12 @@ import (
 	"net/http"
 )
 
-// A Tracer connects the library to distributed tracing. The module concordatotel has one for OpenTelemetry.
-// It must be safe for concurrent use.
+// A Tracer connects the library to distributed tracing. Implementations must be safe for concurrent use. The
+// concordatotel module provides one for OpenTelemetry.
 type Tracer interface {
-	// Start begins a span, and returns a context in which it is current. Its parent is the current span of ctx, or else the
-	// one in the headers of the incoming request, which are nil in a caller. The attributes are strings and ints.
+	// Start begins a span and returns a context that contains it. The parent is the span in ctx or, if there is none,
+	// the span in the incoming headers, which are nil in a caller. Attribute values are strings or ints.
 	Start(ctx context.Context, name string, incoming http.Header) (_ context.Context, end func(attributes map[string]any, failed bool))
-	// Inject adds the current span of ctx to the headers of an outgoing request, unless they have one.
+	// Inject adds the span in ctx to an outgoing request's headers, unless they already contain one.
 	Inject(ctx context.Context, outgoing http.Header)
 }

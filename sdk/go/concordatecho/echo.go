@@ -1,4 +1,4 @@
-// Package concordatecho lets the handlers of Echo 4 take part in the transactions of package concordat.
+// Package concordatecho lets Echo 4 handlers take part in Concordat transactions.
 //
 //	e.Use(echo.WrapMiddleware(service.Middleware))
 //	e.Use(middleware.Recover(), middleware.CORS())
@@ -11,14 +11,15 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// ReportErrors makes e roll a request back if its handler returns an error or panics. Echo keeps a successful status if the
-// handler fails after it has written one, so the middleware of package concordat cannot see that failure by itself.
+// ReportErrors makes e roll back a request whose handler returns an error or panics. Echo keeps a successful status
+// when a handler fails after writing it, so Concordat's middleware cannot detect such failures by itself.
 //
-// It adds a middleware, and wraps e.HTTPErrorHandler. So call it after you have added your middlewares and set that handler.
+// ReportErrors adds a middleware and wraps e.HTTPErrorHandler. Call it after you have added your own middleware and set
+// that handler.
 func ReportErrors(e *echo.Echo) {
 	e.Use(watch)
 
-	// A recovery further in, as that of a group, passes its panic to the error handler, and returns no error.
+	// An inner recovery middleware, such as a group's, passes a panic to the error handler and returns nil.
 	handleError := e.HTTPErrorHandler
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
 		failed := concordat.WatchHandler(c.Request().Context(), c.Path())
@@ -30,7 +31,7 @@ func ReportErrors(e *echo.Echo) {
 func watch(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c echo.Context) error {
 		failed := concordat.WatchHandler(c.Request().Context(), c.Path())
-		succeeded := false // also after a panic
+		succeeded := false // stays false if the handler panics
 		defer func() {
 			if !succeeded {
 				failed()

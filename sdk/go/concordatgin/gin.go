@@ -1,4 +1,4 @@
-// Package concordatgin lets the handlers of gin take part in the transactions of package concordat.
+// Package concordatgin lets gin handlers take part in Concordat transactions.
 //
 //	router := gin.Default()
 //	router.Use(concordatgin.ReportErrors)
@@ -16,17 +16,18 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// ReportErrors is a middleware that rolls a request back after a panic or c.Error. gin keeps a successful status if the
-// handler fails after it has written one, so the middleware of package concordat cannot see that failure by itself.
+// ReportErrors is a middleware that rolls back a request after a panic or c.Error. gin keeps a successful status when a
+// handler fails after writing it, so Concordat's middleware cannot detect such failures by itself.
 //
-// Add it before the routes, and after the recovery, which would otherwise hide a panic from it. If one of gin's own
-// recoveries comes later, a request cannot commit in a transaction. A later recovery that you have written
-// yourself must call c.Error, or set a status of 400 or more.
+// Add it before the routes and after the recovery middleware, which would otherwise hide panics from it. If one of
+// gin's recovery middlewares comes later, transactional requests cannot commit. A custom recovery middleware that comes
+// later must call c.Error or set a status of 400 or higher.
 func ReportErrors(c *gin.Context) {
 	ctx := c.Request.Context()
 	inTransaction := concordat.InTransaction(ctx)
 	if inTransaction && recoveryFollows(c.HandlerNames()) {
-		return // the middleware refuses the commit of a handler that nobody watches, and names the right order
+		// Leave the handler unwatched. Concordat's middleware then refuses to commit, and explains the correct order.
+		return
 	}
 
 	failed := concordat.WatchHandler(ctx, c.FullPath())
@@ -44,8 +45,8 @@ func ReportErrors(c *gin.Context) {
 	returned = true
 }
 
-// recoveryFollows reports whether one of gin's recoveries comes after the last ReportErrors in a chain of handlers. They
-// are all closures of gin.CustomRecoveryWithWriter.
+// recoveryFollows reports whether one of gin's recovery middlewares follows the last ReportErrors in a handler chain.
+// They are all closures created by gin.CustomRecoveryWithWriter.
 func recoveryFollows(handlers []string) (follows bool) {
 	adapterSeen := false
 	for _, name := range handlers {
@@ -59,7 +60,7 @@ func recoveryFollows(handlers []string) (follows bool) {
 	return follows
 }
 
-// watchedWriter reports an error status that comes too late to be sent.
+// watchedWriter reports a failure if the handler sets an error status after the response has been written.
 type watchedWriter struct {
 	gin.ResponseWriter
 	failed func()

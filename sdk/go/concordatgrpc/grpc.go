@@ -1,4 +1,4 @@
-// Package concordatgrpc lets unary gRPC calls take part in the transactions of package concordat.
+// Package concordatgrpc lets unary gRPC calls take part in Concordat transactions.
 //
 //	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders", Routes: map[string]concordat.Route{
 //		"/shop.Orders/Create": {Incoming: concordat.Accept},
@@ -7,8 +7,8 @@
 //	concordatgrpc.Register(server, service)
 //	conn, err := grpc.NewClient(target, append(concordatgrpc.DialOptions(), credentials)...)
 //
-// A handler that returns no error is prepared, and any other is rolled back. Streams cannot take part: open them with a
-// context of concordat.Outside.
+// A handler's work is prepared if it returns no error, and rolled back otherwise. Streams cannot take part, so open
+// them with a context from concordat.Outside.
 package concordatgrpc
 
 import (
@@ -31,28 +31,31 @@ import (
 const (
 	transactionKey = "concordat-transaction"
 	receiptsKey    = "concordat-receipts"
-	methodKey      = "concordat-method" // of the call that has begun a hold, so that a gateway can route its end
+	methodKey      = "concordat-method" // the method that began a hold, for routing the request that ends it
 
 	holdsService, endMethod = "concordat.Holds", "End"
 )
 
 var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context of concordat.Outside if its work may commit alone")
 
-// ServerOptions returns the interceptors of a service. Interceptors of later options run inside the transaction.
+// ServerOptions returns the interceptors for a service. Interceptors added by later options run inside the transaction.
+// In the service's routes, a method's pattern is its full name, such as "/shop.Orders/Create".
 //
-// If a handler succeeds but its work cannot commit, the call fails: with ABORTED after a conflict or a second call, and
-// otherwise with INTERNAL. A transaction that the service refuses gets PERMISSION_DENIED, a missing one on a route that
-// requires it INVALID_ARGUMENT, and a stream in a transaction FAILED_PRECONDITION.
+// The interceptors fail a call with:
 //
-// The pattern of a method in the service's routes is its full name, such as "/shop.Orders/Create".
+//   - ABORTED if the handler succeeded despite a conflict or a second call.
+//   - INTERNAL if the handler succeeded, but its work cannot commit for another reason.
+//   - PERMISSION_DENIED if the service refuses the transaction.
+//   - INVALID_ARGUMENT if the route requires a transaction and the call carries none.
+//   - FAILED_PRECONDITION for a stream in a transaction.
 func ServerOptions(service *concordat.Service) []grpc.ServerOption {
 	s := server{service}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.serve), grpc.ChainStreamInterceptor(s.serveStream)}
 }
 
-// Register adds the method /concordat.Holds/End, with which a transaction that has concordat.WithHold ends its work in
-// this service. The transaction's signature authorizes it, so it passes no interceptor, and runs none of the
-// application's code.
+// Register adds the /concordat.Holds/End method, which transactions that use concordat.WithHold call to end their hold
+// in this service. The call is authorized by the transaction's signature, bypasses all interceptors, and runs no
+// application code.
 func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	end := func(_ any, ctx context.Context, _ func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 		_, incoming, answer := service.Join(ctx, http.MethodOptions, "/", incomingHeader(ctx))
@@ -67,10 +70,10 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	registrar.RegisterService(&grpc.ServiceDesc{ServiceName: holdsService, Methods: []grpc.MethodDesc{{MethodName: endMethod, Handler: end}}}, nil)
 }
 
-// DialOptions returns the interceptors that pass the run of a call's context on, and collect the receipts.
+// DialOptions returns interceptors that propagate the run in a call's context and collect the receipts.
 //
-// A call that fails leaves nothing, and the run may continue. A call that succeeds without receipts returns
-// concordat.ErrMissingReceipt, so call servers that take no part with a context of concordat.Outside.
+// The work of a failed call does not commit, and the run may continue. A call that succeeds without receipts returns
+// concordat.ErrMissingReceipt, so use a context from concordat.Outside for servers that do not take part.
 func DialOptions() []grpc.DialOption {
 	concordat.RegisterClient()
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(call), grpc.WithChainStreamInterceptor(openStream)}
@@ -91,7 +94,7 @@ func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 	defer incoming.Close()
 	incoming.Matched(info.FullMethod)
 
-	outcome := http.StatusInternalServerError // also after a panic
+	outcome := http.StatusInternalServerError // stays 500 if the handler panics
 	defer func() {
 		if failure := send(ctx, incoming.Finish(outcome)); failure != nil {
 			resp, err = nil, failure
@@ -104,7 +107,7 @@ func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 	return resp, err
 }
 
-// grpcCodes has the HTTP statuses that mean more to the library than "failed".
+// grpcCodes maps the HTTP statuses that have a specific meaning to the library to gRPC codes.
 var grpcCodes = map[int]codes.Code{
 	http.StatusOK:                  codes.OK,
 	http.StatusBadRequest:          codes.InvalidArgument,
@@ -124,12 +127,12 @@ func httpStatus(err error) int {
 		}
 	}
 	if code := status.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded {
-		return http.StatusServiceUnavailable // an outage, unlike the errors with which a service declines
+		return http.StatusServiceUnavailable // an outage rather than an application error
 	}
 	return http.StatusInternalServerError
 }
 
-// send sets the receipts of an answer, and returns its error.
+// send puts the answer's receipts in the trailer, and returns its error as a gRPC status.
 func send(ctx context.Context, answer concordat.Answer) error {
 	if answer.Receipts != "" {
 		_ = grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, answer.Receipts)) // fails only if the caller is gone
@@ -148,8 +151,8 @@ func incomingHeader(ctx context.Context) http.Header {
 	return toHeader(md)
 }
 
-// withoutTransaction hides the header from a handler. If that passed its metadata on, the next service would prepare work
-// that nobody commits.
+// withoutTransaction hides the transaction header from a handler. If the handler forwarded its metadata, the next
+// service would prepare work that is never committed.
 func withoutTransaction(ctx context.Context) context.Context {
 	if len(metadata.ValueFromIncomingContext(ctx, transactionKey)) == 0 {
 		return ctx
@@ -178,7 +181,7 @@ func (s server) serveStream(implementation any, stream grpc.ServerStream, info *
 		return errStream
 	}
 
-	// A strict pool must know the stream as an ordinary request.
+	// Mark the stream's context as an ordinary request, so that a strict pool accepts it.
 	ctx, _, answer := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
 	if answer != nil {
 		return send(ctx, *answer)
@@ -207,7 +210,7 @@ func withHeader(ctx context.Context, header http.Header) context.Context {
 }
 
 func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
-	host := path.Base(conn.Target()) // without the resolver, as in dns:///seats:443
+	host := path.Base(conn.Target()) // strips the resolver from a target such as dns:///seats:443
 	c := concordat.Call{Method: http.MethodPost, Host: host, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
 	c.Send = func(ctx context.Context, try concordat.Try) concordat.Reply {
 		var trailer metadata.MD
@@ -226,7 +229,7 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 	const method = "/" + holdsService + "/" + endMethod
 
 	return func(ctx context.Context, try concordat.Try) concordat.Reply {
-		if conn.GetState() == connectivity.Shutdown { // a retry would do the same again
+		if conn.GetState() == connectivity.Shutdown { // report a permanent error, since a retry would fail too
 			return reply(method, nil, status.Error(codes.InvalidArgument, "the ClientConn is closed; keep it open until the transaction has ended"))
 		}
 
@@ -234,7 +237,8 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 		options := []grpc.CallOption{grpc.Trailer(&trailer)}
 		for _, option := range firstOptions {
 			switch option.(type) {
-			case grpc.PerRPCCredsCallOption, grpc.AuthorityOverrideCallOption: // others would write to the application's variables
+			case grpc.PerRPCCredsCallOption, grpc.AuthorityOverrideCallOption:
+				// Reuse only these options. Others, such as grpc.Header, would overwrite the application's variables.
 				options = append(options, option)
 			}
 		}
@@ -251,7 +255,7 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 func reply(method string, trailer metadata.MD, err error) concordat.Reply {
 	r := concordat.Reply{Status: httpStatus(err), Receipts: trailer[receiptsKey], Target: method, Describe: func() string { return status.Convert(err).String() }}
 
-	// gRPC reports a timeout or a network error as a status too. Then no service has answered.
+	// gRPC also reports timeouts and network errors as a status, although no service has responded.
 	if r.Status == http.StatusServiceUnavailable && len(r.Receipts) == 0 {
 		r.Status = 0
 	}
@@ -263,7 +267,7 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 		return nil, errStream
 	}
 
-	// This fails for a run that has ended, and removes a header that a proxy has copied into outside work.
+	// Do rejects the context of a run that has ended, and strips any transaction header copied into outside work.
 	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
 		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
 		return concordat.Reply{}

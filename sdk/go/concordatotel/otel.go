@@ -1,11 +1,11 @@
-// Package concordatotel traces the transactions of package concordat with OpenTelemetry. One trace then runs from the
-// caller through its services to the nodes and agents of the cluster.
+// Package concordatotel traces Concordat transactions with OpenTelemetry. A single trace covers the caller, its
+// services, and the cluster's nodes and agents.
 //
 //	tracer := concordatotel.Tracer(otel.GetTracerProvider())
 //	client, err := concordat.NewClient(concordat.Config{Tracer: tracer})
 //	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders", Routes: routes, Tracer: tracer})
 //
-// A caller records the span concordat.transaction, which covers all retries, and a service records concordat.request.
+// A caller records a concordat.transaction span, which covers all retries. A service records a concordat.request span.
 package concordatotel
 
 import (
@@ -20,8 +20,8 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// Tracer returns a tracer that records spans with provider. It passes them on in the W3C header traceparent, which the
-// nodes and the libraries of all languages read.
+// Tracer returns a tracer that records spans with provider. It propagates them in the W3C traceparent header, which the
+// nodes and all Concordat libraries understand.
 func Tracer(provider trace.TracerProvider) concordat.Tracer {
 	return tracer{provider.Tracer("github.com/concordat-tx/concordat/sdk/go")}
 }
@@ -45,7 +45,7 @@ func (t tracer) Start(ctx context.Context, name string, incoming http.Header) (c
 			}
 		}
 		if failed {
-			span.SetStatus(codes.Error, "") // the error's text may have personal data
+			span.SetStatus(codes.Error, "") // omit the error text, which may contain personal data
 		}
 		span.End()
 	}

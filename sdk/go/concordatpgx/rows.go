@@ -14,22 +14,22 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
-// rows is the result of a query in a run. It reads from the connection until another statement of the request needs it,
-// and from memory after that.
+// rows implements pgx.Rows inside a run. It streams from the connection until another statement in the request needs
+// that connection, and then buffers the remaining rows in memory.
 type rows struct {
 	whenIdle  func(func() error) error
 	statement *localtx.Statement // nil in a batch
 	conn      *pgx.Conn
-	startErr  error // of Query itself
+	startErr  error // the error returned by Query itself
 
 	mu      sync.Mutex
 	live    pgx.Rows // nil once the connection is free
-	started bool     // live is at a row
+	started bool     // whether live is positioned on a row
 	fields  []pgconn.FieldDescription
 	current [][]byte
 	rest    [][][]byte
 	tag     pgconn.CommandTag
-	err     error // after the rest
+	err     error // the error to report after the buffered rows
 }
 
 func newRows(s *localtx.Statement, live pgx.Rows, conn *pgx.Conn) *rows {
@@ -44,7 +44,7 @@ func clone(values [][]byte) [][]byte {
 	return values
 }
 
-// finish frees the connection.
+// finish frees the connection. seen reports whether the application will receive any resulting error.
 func (r *rows) finish(seen bool) {
 	r.live.Close()
 	r.tag, r.err, r.live = r.live.CommandTag(), r.live.Err(), nil
@@ -105,7 +105,7 @@ func (r *rows) close(seen bool) error {
 
 func (r *rows) Close() { _ = r.close(false) }
 
-// decode calls live while the rows have the connection, and otherwise buffered. An error closes the rows, as in pgx.
+// decode calls live while the rows are streaming, and buffered afterwards. As in pgx, an error closes the rows.
 func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) error) error {
 	isLive, values, err := func() (bool, [][]byte, error) {
 		r.mu.Lock()
@@ -119,7 +119,7 @@ func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) 
 	case isLive:
 	case values == nil:
 		return cmp.Or(err, errors.New("rows is closed"))
-	default: // the connection's types are not safe for concurrent use
+	default: // the connection's type map is not safe for concurrent use
 		err = r.whenIdle(func() error { return buffered(values) })
 	}
 	if err != nil && r.close(true) == nil {
@@ -203,12 +203,12 @@ func (r row) Scan(dest ...any) error {
 	return cmp.Or(err, r.rows.close(true))
 }
 
-// batchResults has the results of a batch in memory.
+// batchResults implements pgx.BatchResults with results that are buffered in memory.
 type batchResults struct {
-	queries []*pgx.QueuedQuery // whose results have not been read
+	queries []*pgx.QueuedQuery // the queries whose results have not been read
 	rows    []*rows
-	err     error  // after the rows
-	tx      pgx.Tx // that the batch has begun
+	err     error  // the error to report after the last result
+	tx      pgx.Tx // the transaction that the batch began, or nil
 }
 
 func (b *batchResults) Tx() pgx.Tx { return b.tx }

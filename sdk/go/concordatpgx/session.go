@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 )
 
-// session is the connection of a branch.
+// session implements branch.Conn with a pgxpool connection.
 type session struct{ conn *pgxpool.Conn }
 
 func connector(pool *pgxpool.Pool) func(context.Context) (branch.Conn, error) {
@@ -29,9 +29,9 @@ func (s *session) Exec(ctx context.Context, sql string) error {
 }
 
 func (s *session) Query(ctx context.Context, sql string, args ...any) ([]string, error) {
-	rows, _ := s.conn.Query(ctx, sql, args...) // rows has the error
+	rows, _ := s.conn.Query(ctx, sql, args...) // CollectRows reports the error
 	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (string, error) {
-		values := row.RawValues() // text is the same in both formats
+		values := row.RawValues() // a text value is the same in the text and binary formats
 		return string(values[len(values)-1]), nil
 	})
 }

@@ -14,11 +14,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// tx is a transaction of the application. Like that of pgx, it is not safe for concurrent use.
+// tx implements pgx.Tx for the application. Like a pgx transaction, it is not safe for concurrent use.
 type tx struct {
 	db
-	nested     string // the name of its savepoint, if it is nested in another transaction of a run
-	savepoints *int   // how many the outermost transaction has had
+	nested     string // the savepoint name if this is a nested transaction inside a run
+	savepoints *int   // a counter for savepoint names, shared with the outermost transaction
 	release    func() // frees the connection of the outermost transaction
 }
 
@@ -36,7 +36,9 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 
 	inner := db{pool: d.pool, held: true, request: r, handle: handle, savepoint: savepoint, prepared: map[string]string{}}
 	t := &tx{db: inner, savepoints: new(int), release: handle.Release}
-	if d.held { // the connection's own statements run in its transaction, and it stays acquired afterwards
+	if d.held {
+		// On an acquired connection, direct statements join this transaction, and ending it does not release the
+		// connection.
 		d.savepoint, t.release = savepoint, func() { d.savepoint = nil }
 	}
 	return t, nil
@@ -78,7 +80,7 @@ func (t *tx) end(ctx context.Context, commit bool) (err error) {
 	case t.closed:
 		return pgx.ErrTxClosed
 	case t.nested == "":
-		t.release() // first, because the end wakes the statements that wait
+		t.release() // release first, because End wakes up waiting statements
 		err = translate(t.savepoint.End(commit))
 	case commit:
 		_, err = t.Exec(ctx, "RELEASE SAVEPOINT "+t.nested)
@@ -110,8 +112,8 @@ func (t *tx) LargeObjects() pgx.LargeObjects {
 	return t.tx.LargeObjects()
 }
 
-// Conn returns nil once the transaction or the request has ended. The library cannot see what runs on the connection,
-// such as SET LOCAL, so this must be the last transaction of the request that commits.
+// Conn returns the underlying connection, or nil once the transaction or request has ended. The library cannot see
+// statements sent on it, such as SET LOCAL, so this must be the last transaction that the request commits.
 func (t *tx) Conn() (conn *pgx.Conn) {
 	if t.tx != nil {
 		return t.tx.Conn()

@@ -12,21 +12,21 @@ import (
 
 // Options describe a new branch.
 type Options struct {
-	Test        bool // it is an ordinary transaction
-	Independent bool // it may run beside others of the run in the same database
+	Test        bool // whether to use an ordinary transaction, for test mode
+	Independent bool // whether the run may have other branches in the same database
 
-	// The isolation levels of the request and of its first local transaction. Both may be empty.
+	// Declared is the request's isolation level, and Asked is its first local transaction's. Either may be empty.
 	Declared, Asked string
 
-	// MayBlockOthers says that the run may have a connection or a lock already, for which others could be waiting.
+	// MayBlockOthers reports whether the run may already hold a connection or lock that others are waiting for.
 	MayBlockOthers bool
-	// TakePlace waits until the pool may have one more held branch. It is nil unless the branch is held.
+	// TakePlace waits for a free slot under the pool's limit on held branches. It is nil unless the branch is held.
 	TakePlace func(context.Context) (free func(), err error)
 	// Savepoints returns the SQL that follows the begin, in the same round trip if the dialect allows that.
 	Savepoints func(*Dialect) []string
 }
 
-// Begin takes a connection with ctx, and begins a branch on it.
+// Begin acquires a connection using ctx, and begins a branch on it.
 func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
 	for tries := 1; ; tries++ {
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, connectCtx: ctx}
@@ -51,7 +51,7 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		b.Rollback(cleanup)
 		cancel()
 
-		// Nothing has run yet, so the application need not see these two errors.
+		// No application statement has run yet, so these two errors can be retried transparently.
 		switch {
 		case hasState(err, stateListsSettings) && !b.TracksSettings:
 			p.listsSettings.Store(true)
@@ -62,7 +62,8 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 	}
 }
 
-// connect takes a connection. Pools can deadlock as locks do, so a run that may hold something else waits only briefly.
+// connect acquires a connection. Waiting for pools can deadlock just like waiting for locks, so a run that may already
+// hold other resources waits only briefly.
 func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	limited, limit := ctx, b.scope.ConnectionTimeout()
 	if options.MayBlockOthers {
@@ -98,7 +99,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 // schemaVersion is the version of the database's routines that this library needs.
 const schemaVersion = 1
 
-// beginArguments returns the arguments that the routine begin_branch has in every database.
+// beginArguments returns the arguments of the begin_branch routine that are common to all databases.
 func (b *Branch) beginArguments() string {
 	participant := "NULL"
 	if b.Pool.Participant != "" {

@@ -1,7 +1,24 @@
-// Package branch is one real transaction in one database, from its begin over its prepare to its commit or rollback.
+// Package branch manages a branch: the part of a distributed transaction that runs in one database.
 //
-// A [Branch] takes a connection from a [Pool]. It does not know the request that uses it, but gets a [Scope].
-// Only the dialects know which database it is; all other code asks the branch's [Dialect].
+// A service must promise that its work can commit before it knows whether the other services have succeeded. An
+// ordinary transaction cannot keep that promise, because it is lost with its connection. A branch therefore ends with a
+// prepare, which stores the work durably and keeps its locks until the cluster decides.
+//
+// For example, a handler debits an account in PostgreSQL:
+//
+//  1. [Begin] takes a connection from the [Pool], sends BEGIN, and calls the begin_branch routine with the run's name
+//     and timeouts.
+//  2. The handler executes its UPDATE and returns.
+//  3. [Branch.Prepare] writes a marker row, which will later prove that the branch committed, and sends PREPARE
+//     TRANSACTION. The connection can now return to the pool.
+//  4. The service sends the branch's receipt to the caller, which submits it to the cluster. Once the cluster has
+//     decided to commit, the database's agent sends COMMIT PREPARED.
+//
+// A caller commits its own branches with [Branch.Settle] instead of waiting for the agent, and a read-only branch
+// usually ends without a prepare.
+//
+// A branch sees its request only through a [Scope]. Other packages never check which database is in use; they consult
+// the branch's [Dialect] instead. See docs/design/libraries/branch.md for the specification.
 package branch
 
 import (
@@ -13,7 +30,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// StepTimeout limits the steps that end a branch, which no cancellation interrupts.
+// StepTimeout limits each operation that ends a branch. These operations ignore cancellation.
 const StepTimeout = 5 * time.Second
 
 type state int
@@ -24,52 +41,52 @@ const (
 	done
 )
 
-// Branch is the one real transaction of a request in one database. It is not safe for concurrent use.
-// A held branch passes from one request to the next.
+// Branch is a request's transaction in one database. A held branch passes from one request to the next. A Branch is not
+// safe for concurrent use.
 type Branch struct {
 	Pool    *Pool
-	Conn    Conn // nil when it is released
+	Conn    Conn // nil once released
 	Dialect *Dialect
 
-	// The user of the branch says what it has sent.
+	// The packages that execute statements in the branch maintain these fields.
 	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
 	Queried         bool // a statement of any other kind was sent
-	SentWrite       bool // a statement has looked like a write
-	SentSessionLock bool // a statement has taken or released a session lock, as far as its text tells
-	TracksSettings  bool // the database lists settings to compare, or a statement has named one to restore
-	Depth           int  // the savepoints of calls that are open around all others; 0 unless it is held
-	HasEarlierCalls bool // it has work that a ticket stands for
+	SentWrite       bool // a statement looked like a write
+	SentSessionLock bool // a statement's SQL took or released a session lock
+	TracksSettings  bool // settings must be saved and restored around local transactions
+	Depth           int  // the number of open savepoints that mark the start of a call; 0 unless held
+	HasEarlierCalls bool // the branch contains work from an earlier call in its hold
 	callState
 
 	scope        *Scope
 	protocol     protocol
 	independent  bool
-	isolation    string // empty while it is the session's default, and unknown
-	maybeLowered bool   // a local transaction has chosen it, so it may be below that default
+	isolation    string // empty if the branch uses the session's default and has not looked it up
+	maybeLowered bool   // a local transaction chose the level, which may be below the default
 
-	connectCtx context.Context // with which Conn was taken
-	tenant     string          // of that context
-	discard    bool            // Conn must not go back to the pool
-	freePlace  func()          // gives up the place of a held branch; may be nil
+	connectCtx context.Context // the context with which Conn was acquired
+	tenant     string          // the tenant in connectCtx
+	discard    bool            // Conn must be closed instead of returning to the pool
+	freePlace  func()          // frees a held branch's slot in the pool; may be nil
 
 	begun         bool
 	state         state
-	receipt       wire.Receipt // once it is known
-	watchedUntil  int64        // Unix milliseconds; 0 unless it was prepared as a watched branch
+	receipt       wire.Receipt // zero until the branch has been named
+	watchedUntil  int64        // when polling for the outcome ends, in Unix milliseconds; 0 if not watched
 	mayBePrepared bool
-	committed     bool  // in one phase
-	commitErr     error // of that commit
-	rolledBack    bool  // the database has confirmed the rollback of the running branch
+	committed     bool  // a one-phase commit succeeded
+	commitErr     error // the error from a one-phase commit
+	rolledBack    bool  // the database confirmed the rollback of the unprepared branch
 }
 
-// callState is what a branch knows about the work of its present request.
+// callState is the part of a branch's state that is reset for each request in a hold.
 type callState struct {
-	Watched bool          // it is prepared even if it only read
-	Lost    *wire.Failure // why it cannot go on; the request has that failure only if it tries to prepare
+	Watched bool          // the outcome will be polled, so even a read-only branch is prepared
+	Lost    *wire.Failure // why the branch is unusable; fails the request only if it tries to prepare
 	Writes  Writes
 }
 
-// PassTo gives a held branch to another request, or lets its present one start afresh.
+// PassTo assigns a held branch to a request, which may be its current one, and resets the per-request state.
 func (b *Branch) PassTo(scope *Scope) { b.scope, b.callState = scope, callState{} }
 
 // IsHeld reports whether the branch may serve several requests.
@@ -81,7 +98,7 @@ func (b *Branch) IsRunning() bool { return b.state == running }
 // IsDone reports whether nothing is left to do for the branch.
 func (b *Branch) IsDone() bool { return b.state == done }
 
-// IsBroken tests the connection of an idle branch.
+// IsBroken pings an idle branch's connection, and reports whether the ping failed.
 func (b *Branch) IsBroken() bool {
 	ctx, cancel := context.WithTimeout(context.Background(), StepTimeout)
 	defer cancel()
@@ -102,17 +119,17 @@ func (b *Branch) Exec(ctx context.Context, statements ...string) error {
 	return nil
 }
 
-// Send runs the library's statements between those of the application.
+// Send executes the library's own statements between the application's. An error marks the branch as lost.
 func (b *Branch) Send(statements ...string) error {
 	return b.LoseAfter(b.Exec(b.scope.Ctx, statements...))
 }
 
-// Ask runs a query of the library between the statements of the application, and returns its first value.
+// Ask executes one of the library's own queries, and returns its first value.
 func (b *Branch) Ask(query string, args ...any) (string, error) {
 	return first(b.Conn.Query(b.scope.Ctx, query, args...))
 }
 
-// RestoreVariables returns the SQL that gives a held branch the session variables with which it began, if no rollback does.
+// RestoreVariables returns the SQL that resets a held branch's session variables, if rollbacks do not reset them.
 func (b *Branch) RestoreVariables() []string { return b.protocol.restoreVariables() }
 
 // Fail records a new failure that has happened in the branch's database.
@@ -121,7 +138,7 @@ func (b *Branch) Fail(f *wire.Failure) error {
 	return b.scope.Failures.Fail(f)
 }
 
-// LoseAfter gives the branch up unless err is nil: its savepoints and settings are no longer known.
+// LoseAfter marks the branch as lost if err is not nil, because its savepoints and settings are then unknown.
 func (b *Branch) LoseAfter(err error) error {
 	if err == nil {
 		return nil
@@ -139,7 +156,7 @@ func (b *Branch) LoseAfter(err error) error {
 	return b.Lost
 }
 
-// reconnect takes a connection if the branch has released its own.
+// reconnect acquires a new connection if the branch has released its original one.
 func (b *Branch) reconnect(ctx context.Context) (err error) {
 	if b.Conn == nil {
 		limited, cancel := context.WithTimeout(ctx, time.Second)
@@ -149,16 +166,16 @@ func (b *Branch) reconnect(ctx context.Context) (err error) {
 	return err
 }
 
-// connectAgain takes another connection until ctx ends. The pool's hooks get the values of the first context, because
-// they may insist on a tenant.
+// connectAgain acquires another connection, waiting until ctx is done. The pool's hooks see the values of the original
+// context, because they may require a tenant.
 func (b *Branch) connectAgain(ctx context.Context) (Conn, error) {
 	return b.Pool.Connect(contexts.WithValues(ctx, b.connectCtx))
 }
 
-// Discard keeps the connection from going back to the pool.
+// Discard marks the connection to be closed instead of returned to the pool.
 func (b *Branch) Discard() { b.discard = true }
 
-// Release gives the connection back. A prepared branch takes another one to be settled.
+// Release returns the connection to the pool. A prepared branch can still be settled on another connection.
 func (b *Branch) Release() {
 	if b.Conn != nil {
 		b.Conn.Release(b.discard)

@@ -8,101 +8,111 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Syntax names the lexical rules and the commands of a database, for the scanner of SQL texts.
+// Syntax selects the lexical rules and commands that the SQL scanner uses.
 type Syntax int
 
-// The syntaxes. MariaDB has that of MySQL.
+// The supported syntaxes. MariaDB uses MySQLSyntax.
 const (
 	PostgresSyntax Syntax = iota
 	MySQLSyntax
 )
 
-// A Dialect says what a database can do, and has the SQL for it. An empty text or a nil field means that it cannot.
+// A Dialect describes a database's behavior and provides its SQL. An empty or nil field marks an unsupported feature.
 type Dialect struct {
 	Syntax Syntax
 
-	NestsSavepoints        bool // a savepoint hides an earlier one of its name until it is released, instead of replacing it
-	ErrorAborts            bool // after a failed statement only a rollback works; otherwise that statement is undone alone
-	RollbackReleasesLocks  bool // the row locks since a savepoint
-	RollbackUndoesSettings bool // each change of the session is a setting with a name, and belongs to the transaction
-	SharesSnapshot         bool // at REPEATABLE READ, its default, the first read that takes no lock fixes the branch's snapshot
-	CountsWrites           bool // Branch.HasWritten needs no savepoint to answer for a local transaction
+	// NestsSavepoints reports whether reusing a savepoint's name shadows the earlier savepoint instead of replacing it.
+	NestsSavepoints        bool
+	// ErrorAborts reports whether an error aborts the whole transaction, rather than just the failed statement.
+	ErrorAborts            bool
+	// RollbackReleasesLocks reports whether rolling back to a savepoint releases the row locks taken since then.
+	RollbackReleasesLocks  bool
+	// RollbackUndoesSettings reports whether all session changes are named settings that a rollback reverts.
+	RollbackUndoesSettings bool
+	// SharesSnapshot reports whether, at the default level of REPEATABLE READ, the first nonlocking read establishes
+	// the snapshot for the whole branch.
+	SharesSnapshot         bool
+	// CountsWrites reports whether writes are detected with counters, so that Branch.HasWritten needs no savepoint.
+	CountsWrites           bool
 
-	// CachedSubtransactions is how many savepoints with writes a transaction can have before it slows others down, or 0.
+	// CachedSubtransactions is how many savepoints can write before other sessions slow down, or 0 for no limit.
 	CachedSubtransactions int
 
-	SelectHasEverWritten  string // returns "false" unless the branch has written, even in a savepoint that was rolled back
-	SetReadOnly           string // makes the present savepoint read-only
-	ApplyReadOnlyDefault  string // does that if it is the session's default
-	SelectReadOnlyDefault string // returns "1" if it is; for a database without read-only savepoints
+	SelectHasEverWritten  string // returns "false" unless the branch has written, including rolled-back writes
+	SetReadOnly           string // makes the current savepoint read-only
+	ApplyReadOnlyDefault  string // makes it read-only if that is the session's default
+	SelectReadOnlyDefault string // returns "1" for a read-only default; used if SetReadOnly is unsupported
 
 	Settings          SettingRoutines
 	Locks             LockRoutines
-	SessionLockAdvice string // explains the refusal of a session lock that cannot be kept until the global commit
+	SessionLockAdvice string // the error text for a session lock that cannot last until the global commit
 
-	batchesStatements       bool   // one round trip takes several
-	mayBeMock               bool   // the database may fail the library's questions
-	selectIsolation         string // of a transaction that has named none
-	selectDefaultIsolation  string // of the session
+	batchesStatements       bool   // several statements can share one round trip
+	mayBeMock               bool   // the database may be a mock that fails the library's queries
+	selectIsolation         string // returns the current transaction's level
+	selectDefaultIsolation  string // returns the session's default level
 	selectSnapshotIsolation string // returns "ON" if REPEATABLE READ prevents lost updates; empty if it always does
-	selectParticipant       string // empty if the begin tells it, or if there is none
+	selectParticipant       string // returns the participant name; empty if the begin returns it or there is none
 }
 
-// SettingRoutines has the SQL that keeps the settings of local transactions and of calls apart. The names must be safe in
-// a literal.
+// SettingRoutines generates the SQL that stops settings from leaking between local transactions and calls. Setting
+// names must be safe to embed in an SQL literal.
 type SettingRoutines interface {
-	// Save precedes a statement that changes these settings for the transaction and for the session.
+	// Save records the current values, before a statement changes these transaction-level and session-level settings.
 	Save(local, session []string) string
-	// Keep follows a statement that has changed these settings for the session.
+	// Keep records that a statement deliberately changed these settings for the session.
 	Keep(session []string) string
-	// Restore ends the settings of a local transaction. It fails if a function has changed one without a declared scope.
+	// Restore reverts a local transaction's settings. It fails if a function changed a setting with no declared scope.
 	Restore() string
-	// EndSharedReads replaces Restore after several reads in one savepoint. It fails if they have changed any setting.
+	// EndSharedReads replaces Restore after reads that shared a savepoint. It fails if they changed any setting.
 	EndSharedReads() string
-	// Suspend is like Restore, and returns the transaction's values in hexadecimal.
+	// Suspend is like Restore, but also returns the transaction's values, encoded in hexadecimal.
 	Suspend() string
-	// Resume takes those values.
+	// Resume reapplies the values returned by Suspend.
 	Resume(values string) string
 	// EndCall restores the settings with which a held branch began.
 	EndCall() string
 }
 
-// LockRoutines has the SQL that makes the application's session locks last until the global commit.
+// LockRoutines generates the SQL that makes the application's session locks last until the global commit.
 type LockRoutines interface {
-	// Keep is a query that takes the session's locks once more, and returns them. Its argument is its last result.
+	// Keep returns a query that acquires each of the session's locks again, so that they survive the application's
+	// unlock. The query returns the kept locks, and takes its previous result as a parameter.
 	Keep() string
-	// Transfer leaves the locks of that result to the transaction.
+	// Transfer moves the kept locks from the session to the transaction.
 	Transfer(kept string) string
 }
 
-// A protocol is the SQL that begins and ends one branch: in PostgreSQL, in MariaDB and MySQL, or in test mode.
+// A protocol begins and ends a branch. There are implementations for PostgreSQL, MariaDB and MySQL, and test mode.
+//
+// Methods with a closing parameter execute those statements first.
 type protocol interface {
-	// begin also runs the statements of then.
+	// begin starts the transaction, and then executes the given statements.
 	begin(ctx context.Context, then []string) error
-	// needsPrepare reports whether the branch has written, or is prepared even if it only read. It then has a receipt.
+	// needsPrepare reports whether the branch must be prepared. If so, its receipt has been set.
 	needsPrepare(ctx context.Context) (bool, error)
-	// prepare first runs the statements of closing, and so do the next two.
+	// prepare writes the marker and prepares the transaction.
 	prepare(ctx context.Context, closing []string) error
-	// commitOnePhase commits a branch that needs a prepare, without one. It returns no error that follows the commit.
+	// commitOnePhase commits instead of preparing. Cleanup errors after a successful commit are not returned.
 	commitOnePhase(ctx context.Context, closing []string) error
 	// endRead ends a branch that needs no prepare.
 	endRead(ctx context.Context, closing []string) error
-	// rollback ends a running branch, also one whose begin or prepare has failed.
+	// rollback ends a running branch, even if its begin or prepare failed.
 	rollback(ctx context.Context) error
-	// settle ends a prepared branch.
+	// settle commits or rolls back a prepared branch.
 	settle(ctx context.Context, commit bool) error
 	// outcome returns "prepared", "committed", "absent", "expired" or "unknown".
 	outcome(ctx context.Context, conn Conn) (string, error)
-	// protectedReads returns the participants in which reads at this level, a SQL expression, were protected.
+	// protectedReads returns the participants in which reads are protected at level, which is an SQL expression.
 	protectedReads(ctx context.Context, level string) (string, error)
 
-	// The methods of Branch with these names document them.
+	// See the Branch methods of the same names.
 	restoreVariables() []string
 	beforeRead(ctx context.Context, tx *Writes) error
 	hasWritten(ctx context.Context, tx *Writes) (bool, error)
 }
 
-// chooseDialect finds out which database the connection leads to.
+// chooseDialect detects the connection's database, and selects the dialect and protocol.
 func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 	if test {
 		version, _ := first(b.Conn.Query(ctx, selectVersion)) // SQLite and mocks answer with an error
@@ -121,12 +131,12 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 	return nil
 }
 
-// selectVersion returns the version of MariaDB or MySQL, which alone execute the comment, and otherwise "PostgreSQL".
-// There it calls no function, because another role may have put its own version() on the search path. current_user makes
-// it fail in SQLite.
+// selectVersion returns the server version in MariaDB and MySQL, which execute the comment, and "PostgreSQL" otherwise.
+// It avoids calling version() in PostgreSQL, where another role could have placed its own function on the search path.
+// The reference to current_user makes the query fail in SQLite.
 const selectVersion = "SELECT COALESCE(/*! VERSION(), */ 'PostgreSQL', current_user) LIMIT 1"
 
-// serverVersion asks the database once, and then also checks the driver.
+// serverVersion returns the cached version. The first call queries the database and checks the driver.
 func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 	if version := p.version.Load(); version != nil {
 		return *version, nil
@@ -148,8 +158,8 @@ func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 
 func isPostgres(version string) bool { return strings.HasPrefix(version, "PostgreSQL") }
 
-// probeDriver provokes an error. With a driver that hides its SQLSTATE, a conflict or a second call would pass as the
-// application's own error.
+// probeDriver provokes an error to verify that the driver exposes SQLSTATEs. Without them, conflicts and second calls
+// would be mistaken for application errors.
 func probeDriver(ctx context.Context, conn Conn, postgres bool) error {
 	const message = "concordat: this harmless error tests the driver"
 	probe := "SIGNAL SQLSTATE '" + stateProbe + "' SET MESSAGE_TEXT = '" + message + "'"

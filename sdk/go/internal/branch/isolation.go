@@ -9,7 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// levels are the isolation levels, from the weakest.
+// levels lists the isolation levels from weakest to strictest.
 var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"}
 
 // CheckIsolation returns an error unless level is empty or the SQL name of an isolation level.
@@ -20,7 +20,7 @@ func CheckIsolation(level string) error {
 	return nil
 }
 
-// Strictest returns the stricter of two levels. An empty one is the weakest.
+// Strictest returns the stricter of two levels. The empty string counts as the weakest.
 func Strictest(a, b string) string {
 	if slices.Index(levels, a) > slices.Index(levels, b) {
 		return a
@@ -39,19 +39,19 @@ func LevelName(level sql.IsolationLevel) string {
 	return strings.ToUpper(level.String())
 }
 
-// chooseIsolation sets the level of a branch that starts; see Options.
+// chooseIsolation sets a new branch's level. See Options for the parameters.
 func (b *Branch) chooseIsolation(declared, asked string) {
 	b.isolation = Strictest(asked, declared)
 	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
-// InheritIsolation is called when a held branch passes to a later request, which has declared a level or "".
+// InheritIsolation checks a held branch's level against the level that its next request declares, which may be empty.
 func (b *Branch) InheritIsolation(declared string) error {
 	b.maybeLowered = declared == "" && b.isolation != "" && b.isolation != "SERIALIZABLE"
 	return b.RequireIsolation(declared)
 }
 
-// Isolation returns the branch's level, and asks the database if necessary. An error loses the branch.
+// Isolation returns the branch's level, querying the database if necessary. An error marks the branch as lost.
 func (b *Branch) Isolation() (_ string, err error) {
 	if b.isolation == "" {
 		b.isolation, err = b.askIsolation(b.Dialect.selectIsolation)
@@ -59,7 +59,7 @@ func (b *Branch) Isolation() (_ string, err error) {
 	return b.isolation, err
 }
 
-// PreventsLostUpdates reports whether the branch's level promises that.
+// PreventsLostUpdates reports whether the branch's isolation level protects against lost updates.
 func (b *Branch) PreventsLostUpdates() (bool, error) {
 	if _, err := b.Isolation(); err != nil {
 		return false, err
@@ -75,7 +75,7 @@ func (b *Branch) PreventsLostUpdates() (bool, error) {
 	return true, nil
 }
 
-// RequireIsolation fails the run if the branch has a weaker level: no database changes that of a running transaction.
+// RequireIsolation fails the run if the branch is weaker than level, since a running transaction cannot be upgraded.
 func (b *Branch) RequireIsolation(level string) error {
 	if level == "" {
 		return nil
@@ -94,7 +94,8 @@ func (b *Branch) RequireIsolation(level string) error {
 	return nil
 }
 
-// RequireDefaultIsolation is for a transaction that names no level, and so expects that of the session.
+// RequireDefaultIsolation fails the run if the branch is weaker than the session's default level, which is what a
+// transaction that specifies no level expects.
 func (b *Branch) RequireDefaultIsolation() error {
 	if !b.maybeLowered {
 		return nil
@@ -108,7 +109,7 @@ func (b *Branch) RequireDefaultIsolation() error {
 	return b.RequireIsolation(level)
 }
 
-// askIsolation returns a level. In test mode it is empty if the database, or the mock, does not tell.
+// askIsolation runs a query that returns a level. In test mode, it returns "" if the database or mock cannot answer.
 func (b *Branch) askIsolation(query string) (string, error) {
 	value, err := b.Ask(query)
 	if b.Dialect.mayBeMock {

@@ -2,17 +2,17 @@ package branch
 
 import "context"
 
-// OnePhaseOutcome is what has become of a one-phase commit. The zero value is for a branch that has not committed that way.
+// OnePhaseOutcome is the result of a one-phase commit. The zero value means that no such commit took place.
 type OnePhaseOutcome struct {
 	Committed bool
-	Unknown   error // why the database has told neither a commit nor a rollback, or nil
+	Unknown   error // the error that left the outcome unknown, or nil if it is certain
 }
 
-// MayHaveCommitted reports whether it is too late to fail the run.
+// MayHaveCommitted reports whether the branch committed or might have, in which case it is too late to roll back.
 func (o OnePhaseOutcome) MayHaveCommitted() bool { return o.Committed || o.Unknown != nil }
 
-// CommitOnePhase takes the place of Prepare in the only branch of a run. After an error, Rollback must follow, and then
-// OnePhaseOutcome tells whether the branch has really rolled back.
+// CommitOnePhase commits a run's only branch directly, instead of preparing it. After an error, call Rollback and then
+// OnePhaseOutcome, because the branch may have committed anyway.
 func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
 	needed, err := b.protocol.needsPrepare(ctx)
 	if err != nil {
@@ -30,16 +30,18 @@ func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
 	return nil
 }
 
-// HasFailedToCommit reports whether CommitOnePhase has asked the database to commit, and got an error.
+// HasFailedToCommit reports whether CommitOnePhase sent the commit and received an error.
 func (b *Branch) HasFailedToCommit() bool { return b.commitErr != nil }
 
-// OnePhaseOutcome follows the table "One-phase commit" of docs/design/libraries/branch.md.
+// OnePhaseOutcome infers the outcome from the database's response. See "One-phase commit" in
+// docs/design/libraries/branch.md for the rules.
 func (b *Branch) OnePhaseOutcome() OnePhaseOutcome {
 	if b.commitErr == nil {
 		return OnePhaseOutcome{Committed: b.committed}
 	}
 
-	// An error alone proves no rollback: a server that is crashing can send any, and MariaDB can interrupt a block after its commit.
+	// An error alone does not prove a rollback. A crashing server can send any SQLSTATE, and MariaDB can interrupt a
+	// compound statement after its commit.
 	state, number := codes(b.commitErr)
 	if confirmed := b.rolledBack && !canFollowCommit(state, number); confirmed || reportsRollback(number) {
 		return OnePhaseOutcome{}

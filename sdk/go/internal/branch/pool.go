@@ -11,9 +11,9 @@ import (
 
 // Conn is a connection that a branch has taken from a pool.
 type Conn interface {
-	// Exec runs SQL without arguments, and does not cache it. In PostgreSQL it may be several statements.
+	// Exec executes SQL without arguments, bypassing the statement cache. PostgreSQL accepts several statements.
 	Exec(ctx context.Context, sql string) error
-	// Query returns the last column of each row; NULL is "".
+	// Query returns the last column of each row, with "" for NULL.
 	Query(ctx context.Context, sql string, args ...any) ([]string, error)
 	// Begin begins an ordinary transaction through the driver, for test mode. isolation may be empty.
 	Begin(ctx context.Context, isolation string) (end func(commit bool) error, err error)
@@ -27,19 +27,19 @@ type Conn interface {
 type Pool struct {
 	Key         any // the application's pool
 	Connect     func(context.Context) (Conn, error)
-	Size        func() int                   // the limit of its connections, or 0
-	Open        func() int                   // how many connections it has now
-	Lenient     bool                         // it is not strict
+	Size        func() int                   // returns the maximum number of connections, or 0 if unlimited
+	Open        func() int                   // returns the number of open connections
+	Lenient     bool                         // whether statements that have lost their context are allowed
 	TenantFrom  func(context.Context) string // may be nil
 	Participant string
-	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
+	KnownDriver bool // whether the driver is known to expose SQLSTATEs
 
-	// What earlier branches have learned about the database. Each is nil at first.
+	// Facts about the database, cached by earlier branches. The pointers are nil until then.
 	version  atomic.Pointer[string]
 	database atomic.Pointer[string]
-	name     atomic.Pointer[string] // of its participant
+	name     atomic.Pointer[string] // the participant name
 
-	listsSettings atomic.Bool // begin_branch has said that the table concordat.setting has a row
+	listsSettings atomic.Bool // whether the concordat.setting table lists settings to track
 	receipts      lastReceipts
 
 	places sync.Map // see Places
@@ -61,12 +61,12 @@ func (p *Pool) Check() error {
 	return nil
 }
 
-// SameAs reports whether a request has one branch for both pools.
+// SameAs reports whether two wrappers refer to the same pool and participant, and therefore share a branch.
 func (p *Pool) SameAs(other *Pool) bool {
 	return p.Key == other.Key && p.Participant == other.Participant
 }
 
-// Places returns the semaphore for the held branches of the services that have this limit.
+// Places returns the semaphore that limits the pool's held branches. Services with the same limit share it.
 func (p *Pool) Places(limit int) chan struct{} {
 	semaphore, _ := p.places.LoadOrStore(limit, make(chan struct{}, limit))
 	return semaphore.(chan struct{})

@@ -33,7 +33,7 @@ var postgresDialect = Dialect{
 		"send the lock and the unlock as statements of their own, or use pg_advisory_xact_lock",
 
 	batchesStatements:      true,
-	selectIsolation:        "SHOW transaction_isolation", // as it was at the begin, whatever the application has set since
+	selectIsolation:        "SHOW transaction_isolation", // unaffected by later changes to the default
 	selectDefaultIsolation: "SHOW default_transaction_isolation",
 	selectParticipant:      "SELECT concordat.participant_name()",
 }
@@ -65,7 +65,7 @@ func (postgresLocks) Transfer(kept string) string {
 	return "CALL concordat.transfer_locks('" + strings.ReplaceAll(kept, "'", "''") + "')"
 }
 
-// postgresProtocol makes a branch a prepared transaction of PostgreSQL.
+// postgresProtocol implements a branch as a PostgreSQL prepared transaction.
 type postgresProtocol struct{ b *Branch }
 
 func (p postgresProtocol) begin(ctx context.Context, then []string) error {
@@ -83,7 +83,7 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	return b.Exec(ctx, append(statements, then...)...)
 }
 
-// lockKey returns the key of a run's advisory lock, as the routine lock_key would.
+// lockKey returns the key of a run's advisory lock. It computes the same value as the lock_key routine.
 func lockKey(run string) int64 {
 	hash := sha256.Sum256([]byte(run))
 	return int64(binary.BigEndian.Uint64(hash[:]))
@@ -92,7 +92,8 @@ func lockKey(run string) int64 {
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	b := p.b
 
-	// Building the receipt from the connection's last one saves a round trip. mark_branch checks that it is still right.
+	// Deriving the receipt from the connection's previous one saves a round trip. mark_branch rejects it if it is
+	// stale.
 	physical := b.Conn.Physical()
 	if last, ok := b.Pool.receipts.get(physical); ok && (b.RanDML || b.scope.Serializable) {
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
@@ -134,7 +135,7 @@ func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
 // keep runs the statements that end the transaction and keep its work.
 func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
 	err := p.b.Exec(ctx, slices.Concat(closing, statements)...)
-	if err != nil { // the cause may be a new epoch, and a retry may get another connection
+	if err != nil { // a failover may have made all cached receipts stale, and a retry may use another connection
 		p.b.Pool.receipts.clear()
 	}
 	return err
@@ -145,17 +146,18 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 		return err
 	}
 
-	// A branch whose validation has failed is prepared, and other serializable ones wait for it. Its receipt was never sent, so
-	// it cannot commit, and need not wait for the agent. An error means that the prepare itself had failed.
+	// A branch that failed validation is already prepared, and other serializable branches are waiting for it. Its
+	// receipt was never sent, so it is safe to roll back without the agent. An error here means that it was not
+	// prepared.
 	if p.b.scope.Serializable && p.b.mayBePrepared {
 		_ = p.settle(ctx, false)
 	}
 	return nil
 }
 
-// endTransaction also releases the locks that the branch's statements have given the session, which must not stay in the
-// pool. It does so in the same round trip, because a pooler may give the next one to another session. Without such a
-// statement, a lock may be older than the branch, as from a connect hook, and must stay.
+// endTransaction rolls back, and releases any session locks that the branch took so that they do not return to the
+// pool. Both use one round trip, because a connection pooler may route the next one to a different session. If the
+// branch took no session locks, existing locks are left alone, since they may come from a connect hook.
 func (p postgresProtocol) endTransaction(ctx context.Context) error {
 	if p.b.SentSessionLock {
 		return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
@@ -170,7 +172,7 @@ func (p postgresProtocol) settle(ctx context.Context, commit bool) error {
 	return p.b.Exec(ctx, "ROLLBACK PREPARED '"+p.b.receipt.Branch()+"'")
 }
 
-// outcome uses parameters: with literals, each branch would take a place in the driver's statement cache.
+// outcome uses parameters, because literals would add an entry per branch to the driver's statement cache.
 func (p postgresProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
 	return first(conn.Query(ctx, "SELECT concordat.branch_outcome($1, $2)", p.b.receipt.Branch(), p.b.watchedUntil))
 }
@@ -193,7 +195,7 @@ func (p postgresProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, err
 	return answer != "false", err
 }
 
-// postgresFailure returns the failure of the run that an error with a SQLSTATE and no number means, or nil.
+// postgresFailure maps a PostgreSQL SQLSTATE to a failure of the run, or to nil for an ordinary error.
 func postgresFailure(state string, err error) *wire.Failure {
 	switch state {
 	case stateLockNotAvailable:

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// Prepare prepares the branch, or ends it if it only read. closing is the SQL that ends the work of its user.
+// Prepare prepares the branch, or simply ends it if it has nothing to commit. The closing statements run first, to
+// clean up after the application's local transactions.
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 	needed, err := b.protocol.needsPrepare(ctx)
 	if err != nil {
@@ -26,11 +27,11 @@ func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 	return nil
 }
 
-// isPreparedEvenIfOnlyRead reports whether the branch needs a marker in any case: because somebody will ask for its outcome,
-// or because its reads must stay protected until the decision.
+// isPreparedEvenIfOnlyRead reports whether even a read-only branch must be prepared: either its outcome will be polled
+// for callbacks, or the run is serializable and its reads must stay protected until the decision.
 func (b *Branch) isPreparedEvenIfOnlyRead() bool { return b.Watched || b.scope.Serializable }
 
-// MayBePrepared reports whether Prepare has asked the database to prepare. Even after an error it may have done so.
+// MayBePrepared reports whether a prepare was sent. It may have succeeded even if it returned an error.
 func (b *Branch) MayBePrepared() bool { return b.mayBePrepared }
 
 // Receipt returns the receipt of a branch that is prepared and not yet settled.

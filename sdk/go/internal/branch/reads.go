@@ -1,8 +1,11 @@
 package branch
 
-// Without a hold, two calls to one database are two database transactions. The second could not see the writes of the
-// first, so the database refuses it. And if the first has only read, a write of the second could lose an update at any
-// isolation level. So services report the reads whose level promises to prevent that, the protected reads.
+// Without a hold, two calls to one database are separate database transactions. If the first call wrote, the database
+// refuses the second. If the first call only read, its branch has already ended, and the second call could cause a lost
+// update at any isolation level: for example, one call reads a balance of 10 and the next writes 11.
+//
+// A read is called protected if its isolation level promises to prevent lost updates. Services report such reads, so
+// that a later write to the same database fails instead of breaking that promise.
 
 import (
 	"context"
@@ -13,7 +16,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// ProtectedReads collects the protected reads that have ended in one request and its calls. It is safe for concurrent use.
+// ProtectedReads collects the participants in which a request or its calls made protected reads, in branches that have
+// since ended. It is safe for concurrent use.
 type ProtectedReads struct {
 	// WriteMayFollow reports whether the request's caller can still base a write on what the request has read.
 	WriteMayFollow func() bool
@@ -31,17 +35,17 @@ func (r *ProtectedReads) Add(participants []string) {
 	r.participants = wire.Union(r.participants, participants)
 }
 
-// Participants returns where reads were protected.
+// Participants returns the participants recorded so far.
 func (r *ProtectedReads) Participants() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.participants
 }
 
-// MarkUnknown records that a branch or a remote hold has ended without telling its protected reads.
+// MarkUnknown records that a branch or remote hold ended without reporting its protected reads.
 func (r *ProtectedReads) MarkUnknown() { r.unknown.Store(true) }
 
-// Failure returns nil unless reads are unknown. The run cannot go on then, because any write could lose an update unnoticed.
+// Failure returns a failure if MarkUnknown was called, because any later write could then cause a lost update.
 func (r *ProtectedReads) Failure() *wire.Failure {
 	if !r.unknown.Load() {
 		return nil
@@ -54,7 +58,7 @@ func (b *Branch) mustReportReads() bool {
 	return !weakLevel && !b.independent && b.scope.Reads.WriteMayFollow()
 }
 
-// reportReads finds out whether the reads of a branch were protected. The branch has just ended without a receipt.
+// reportReads records the branch's reads if they were protected. Call it when the branch ends without a receipt.
 func (b *Branch) reportReads(ctx context.Context) error {
 	if !b.mustReportReads() {
 		return nil
@@ -72,7 +76,7 @@ func (b *Branch) reportReads(ctx context.Context) error {
 	return err
 }
 
-// reportReadsAfterRelease asks on another connection, for a failed request whose branch has released or lost its own.
+// reportReadsAfterRelease is like reportReads, for a failed request whose branch has released or lost its connection.
 func (b *Branch) reportReadsAfterRelease(ctx context.Context) error {
 	if !b.Queried || !b.mustReportReads() {
 		return nil

@@ -6,8 +6,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// lastReceipts has the last receipt that PostgreSQL has returned on each connection of a pool. A restart or failover
-// makes a receipt outdated, but also ends its connection. The zero value is empty.
+// lastReceipts caches the latest receipt that PostgreSQL returned on each connection. Deriving the next receipt from it
+// saves a round trip. A restart or failover invalidates a receipt, but also closes its connection. The zero value is an
+// empty cache.
 type lastReceipts struct {
 	mu           sync.Mutex
 	byConnection map[any]wire.Receipt // the keys are from Conn.Physical
@@ -20,8 +21,8 @@ func (l *lastReceipts) get(physical any) (wire.Receipt, bool) {
 	return receipt, ok
 }
 
-// put remembers a receipt. A pool does not tell which connections it has closed, so put starts afresh when they clearly
-// outnumber the open ones.
+// put caches a receipt. Pools do not report closed connections, so the cache is reset when it grows to more than twice
+// the number of open connections.
 func (l *lastReceipts) put(physical any, receipt wire.Receipt, open int) {
 	if physical == nil {
 		return

@@ -7,20 +7,20 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A Scope is all that a branch knows about the request that uses it: some values, and two collections to report to.
-// Its fields do not change once the application's code runs.
+// A Scope is a branch's view of the request that uses it: the run's name and limits, and where to record failures and
+// protected reads. Its fields do not change once application code is running.
 type Scope struct {
-	Ctx              context.Context // ends with the request
+	Ctx              context.Context // cancelled when the request ends
 	Run              string          // ID:RUN
 	LockTimeout      time.Duration
-	Remaining        func() time.Duration // until the timeout, which a route or a hold may bring forward
+	Remaining        func() time.Duration // returns the time left, which a route or hold may shorten
 	SecondCallAdvice string               // see wire.SecondCall
-	InCaller         bool                 // no hold can join its branches with those of a service
-	Serializable     bool                 // every branch is prepared and validated, even if it only read (L17)
+	InCaller         bool                 // the request is the caller's function, not a service's handler
+	Serializable     bool                 // every branch is prepared and validated, even if read-only (L17)
 
 	Failures *wire.Failures
 	Reads    *ProtectedReads
 }
 
-// ConnectionTimeout limits the wait for a connection that others use: one of the pool, or that of a branch.
+// ConnectionTimeout returns how long to wait for a busy connection, either in the pool or shared within a branch.
 func (s *Scope) ConnectionTimeout() time.Duration { return max(s.LockTimeout, time.Second) }

@@ -8,7 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Rollback ends a running branch. If that fails, closing the connection does it.
+// Rollback rolls back a running branch. If that fails, it closes the connection, which has the same effect.
 func (b *Branch) Rollback(ctx context.Context) {
 	if b.state != running {
 		return
@@ -19,8 +19,8 @@ func (b *Branch) Rollback(ctx context.Context) {
 	if b.begun && !failed {
 		b.rolledBack = true
 		b.learnParticipant(ctx)
-		if b.Queried { // a 404 is the result of a read too, but a failed write may be repeated
-			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update
+		if b.Queried { // the caller may act on a failed read, such as a 404, but may safely repeat a failed write
+			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
 				b.scope.Reads.MarkUnknown()
 				_ = b.scope.Failures.Fail(wire.RollbackOnly("the isolation level of the request's reads is unknown", Final(err)))
@@ -31,7 +31,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 	b.discard = b.discard || failed
 	b.Release()
 
-	if failed { // the reads of a lost connection count too
+	if failed { // the reads must be reported even if the connection was lost
 		if err := b.reportReadsAfterRelease(ctx); err != nil {
 			b.scope.Reads.MarkUnknown()
 			_ = b.Fail(&wire.Failure{Kind: wire.ErrConflict, Message: "the isolation level of the request's reads is unknown", Cause: Final(err)})
@@ -39,7 +39,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 	}
 }
 
-// learnParticipant finds the name for the report of a failure.
+// learnParticipant looks up the participant's name if it is needed to report a failure in this database.
 func (b *Branch) learnParticipant(ctx context.Context) {
 	if f := b.scope.Failures.Failure(); f == nil || f.Pool != b.Pool || f.Participant() != "" || b.Dialect.selectParticipant == "" {
 		return
@@ -49,7 +49,7 @@ func (b *Branch) learnParticipant(ctx context.Context) {
 	}
 }
 
-// Settle commits or rolls back a prepared branch. After an error, the agent does it.
+// Settle commits or rolls back a prepared branch. If it fails, the database's agent settles the branch instead.
 func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 	if b.state != prepared {
 		return nil
@@ -63,7 +63,7 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 
 	err = b.protocol.settle(ctx, commit)
 	if state, number := codes(err); commit && (state == stateUndefinedObject || number == numberUnknownXID) {
-		// The branch is gone, probably because the agent was faster.
+		// The branch no longer exists, probably because the agent committed it first.
 		if outcome, _ := b.protocol.outcome(ctx, b.Conn); outcome == "committed" {
 			return nil
 		}
@@ -71,19 +71,19 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 	return err
 }
 
-// Withdraw rolls back a service's prepared branch, whose request has turned out to have failed.
+// Withdraw rolls back a service's prepared branch when its handler turns out to have failed.
 func (b *Branch) Withdraw(ctx context.Context) error {
 	err := b.Settle(ctx, false)
-	if b.reportReadsAfterRelease(ctx) != nil { // assume the worst, or the caller could lose an update
+	if b.reportReadsAfterRelease(ctx) != nil { // assume that the reads were protected, to prevent a lost update
 		b.scope.Reads.Add([]string{b.receipt.Participant})
 	}
 	return err
 }
 
-// markerLife is for how long after the request's timeout the database keeps the marker of a watched branch.
+// markerLife is how long past the request's timeout the database keeps a watched branch's commit marker.
 const markerLife = time.Minute
 
-// AwaitOutcome polls the database for as long as that remembers a commit.
+// AwaitOutcome polls the database until the branch is settled, or until its commit marker may have been deleted.
 func (b *Branch) AwaitOutcome() (committed, known bool) {
 	forgotten := time.Now().Add(b.scope.Remaining() + markerLife)
 	ctx, cancel := context.WithDeadline(context.Background(), forgotten)
@@ -100,9 +100,9 @@ func (b *Branch) AwaitOutcome() (committed, known bool) {
 		switch outcome {
 		case "committed":
 			return true, true
-		case "absent": // a late answer may also be about a commit whose marker is gone
+		case "absent": // this proves a rollback only while the marker cannot have been deleted
 			return false, time.Now().Before(forgotten)
-		case "expired": // by the database's clock, which runs on while this machine is suspended
+		case "expired": // according to the database's clock, which keeps running if this machine is suspended
 			return false, false
 		}
 	}

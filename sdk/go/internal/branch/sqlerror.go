@@ -30,7 +30,7 @@ const (
 	stateDeadlock             = "40P01"
 	stateUndefinedObject      = "42704"
 	stateUndefinedFunction    = "42883"
-	stateOutOfMemory          = "53200" // also: max_prepared_transactions is reached
+	stateOutOfMemory          = "53200" // also raised when max_prepared_transactions is reached
 	stateLockNotAvailable     = "55P03"
 )
 
@@ -52,10 +52,10 @@ const (
 	numberIdleTimeout      = 4031
 )
 
-// codes returns the SQLSTATE of a database's error, and its number in MariaDB and MySQL. database/sql has no interface
-// for them, and this module imports no driver.
+// codes extracts an error's SQLSTATE and, in MariaDB and MySQL, its error number. It has to probe for them, because
+// database/sql defines no interface for error codes and this module imports no drivers.
 func codes(err error) (state string, number int) {
-	const codeField = 'C' // of PostgreSQL's ErrorResponse
+	const codeField = 'C' // the SQLSTATE field in PostgreSQL's ErrorResponse
 
 	for ; err != nil; err = errors.Unwrap(err) {
 		switch e := err.(type) {
@@ -78,7 +78,7 @@ func hasState(err error, want string) bool {
 	return state == want
 }
 
-// SQLState returns the SQLSTATE of a database's error. It is empty for an error of the driver.
+// SQLState returns the SQLSTATE of a database error, or "" for an error raised by the driver itself.
 func SQLState(err error) string {
 	state, _ := codes(err)
 	return state
@@ -90,8 +90,8 @@ func IsWriteInReadOnly(err error) bool { return hasState(err, stateReadOnly) }
 // IsAborted reports whether a statement was refused because an earlier one had failed.
 func IsAborted(err error) bool { return hasState(err, stateInFailedTransaction) }
 
-// FailureOf returns the failure of the run that a database's error means, or nil for an ordinary error.
-// The error itself shows from which database it comes, so this also works before the dialect is known, and with a mock.
+// FailureOf maps a database error to a failure of the run, or to nil for an ordinary error. It infers the database from
+// the error, so it also works with mocks and before the dialect is known.
 func (b *Branch) FailureOf(err error) *wire.Failure {
 	state, number := codes(err)
 	f := mysqlFailure(number, err)
@@ -120,7 +120,8 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 	return nil
 }
 
-// explain turns the error of the step "begin", "prepare" or "commit" into one for the application, and records a failure.
+// explain converts an error from the "begin", "prepare" or "commit" step into an error for the application, and records
+// any resulting failure of the run.
 func (b *Branch) explain(err error, step string) error {
 	var f *wire.Failure
 	if errors.As(err, &f) {
@@ -132,7 +133,7 @@ func (b *Branch) explain(err error, step string) error {
 	f = b.FailureOf(err)
 	if isReadOnly := step == "begin" && state == stateNotSupported || step == "prepare" && state == stateReadOnly; isReadOnly && b.scope.Serializable {
 		f = wire.RollbackOnly("a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; "+
-			"use a pool of the primary that may write", nil) // PostgreSQL's own hint would name a weaker level
+			"use a pool of the primary that may write", nil) // omit PostgreSQL's hint, which recommends a weaker level
 	}
 	if cannotBegin := step == "begin" && f == nil && b.scope.Ctx.Err() == nil; cannotBegin || state == stateNotReady {
 		b.scope.Failures.MarkUnavailable()
@@ -159,10 +160,10 @@ func (b *Branch) explain(err error, step string) error {
 	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
 }
 
-// AdviceNotify is the remedy for a notification, which no branch can send.
+// AdviceNotify is the advice given for NOTIFY, which cannot be used in a branch.
 const AdviceNotify = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues"
 
-// sessionHasEnded reports whether an error is the driver's, or the last words of a database that closes the connection.
+// sessionHasEnded reports whether an error came from the driver, or from a server that is closing the connection.
 func sessionHasEnded(state string, number int) bool {
 	const connectionException, operatorIntervention = "08", "57P"
 
@@ -170,8 +171,8 @@ func sessionHasEnded(state string, number int) bool {
 		number == numberConnectionKilled || number == numberIdleTimeout
 }
 
-// canFollowCommit reports whether a database may send this error although it has committed. PostgreSQL does that with a
-// cancellation that arrives during the commit, if it then logs the statement's duration.
+// canFollowCommit reports whether the database may have committed despite this error. For example, if a cancellation
+// arrives during the commit, PostgreSQL can report it afterwards, while logging the statement's duration.
 func canFollowCommit(state string, number int) bool {
 	const insufficientResources, operatorIntervention, systemError, internalError = "53", "57", "58", "XX"
 
@@ -183,12 +184,12 @@ func LostConnection(cause error) *wire.Failure {
 	return wire.HoldLost("a service has lost its hold on the transaction's earlier calls, because its connection to the database has ended", cause)
 }
 
-// IsBadConn reports whether database/sql would repeat a statement after err.
+// IsBadConn reports whether database/sql would retry a statement after err.
 func IsBadConn(err error) bool {
 	return errors.Is(err, driver.ErrBadConn) || errors.Is(err, sql.ErrConnDone)
 }
 
-// Final hides the errors after which database/sql would repeat a statement on another connection.
+// Final masks bad-connection errors, so that database/sql does not retry the statement on another connection.
 func Final(err error) error {
 	if IsBadConn(err) {
 		return errors.New(err.Error())

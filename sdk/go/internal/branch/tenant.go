@@ -6,8 +6,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// CheckTenant fails the run if the pool would have set up a connection for another tenant in ctx. The pool's hooks
-// cannot run again instead: they expect a connection without a transaction, and may reset or replace it.
+// CheckTenant fails the run if ctx names a different tenant than the one for which the connection was set up. Rerunning
+// the pool's hooks is not an option: they expect a connection with no open transaction, and may reset or replace it.
 func (b *Branch) CheckTenant(ctx context.Context) error {
 	if b.Pool.tenant(ctx) == b.tenant {
 		return nil

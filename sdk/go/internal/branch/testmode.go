@@ -5,8 +5,8 @@ import (
 	"errors"
 )
 
-// testDialect returns the dialect of a database without the agent's routines. Unless it is PostgreSQL it may be anything,
-// even a mock, so the library relies on no more than savepoints.
+// testDialect returns the dialect for test mode, where Concordat's stored routines are not installed. A database other
+// than PostgreSQL could be anything, even a mock, so the library assumes only that it supports savepoints.
 func testDialect(postgres bool) *Dialect {
 	d := mysqlDialect
 	if postgres {
@@ -19,8 +19,8 @@ func testDialect(postgres bool) *Dialect {
 	return &d
 }
 
-// testProtocol makes a branch an ordinary transaction, which stays open until it is settled. It needs none of the
-// agent's routines, so it knows about writes only from the text of the statements.
+// testProtocol implements a branch as an ordinary transaction that stays open until it is settled. It uses no stored
+// routines, so writes are detected only by scanning the SQL.
 type testProtocol struct {
 	b   *Branch
 	end func(commit bool) error // nil until the transaction has begun

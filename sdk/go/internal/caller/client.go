@@ -1,5 +1,5 @@
-// Package caller runs the application's function as a transaction. Each execution is a run, with a request of its own.
-// The caller submits a run that may commit, retries one that has had a conflict, and reports one that has rolled back.
+// Package caller runs an application's function as a transaction. Each execution of the function is a run. The package
+// submits successful runs to the cluster, retries after conflicts, and reports rollbacks for the console.
 package caller
 
 import (
@@ -24,17 +24,17 @@ type Client struct {
 	keys     wire.Keys
 	tracer   wire.Tracer
 	suspects suspects
-	warned   sync.Map // the keys are the names of the transactions whose subtransactions were logged
+	warned   sync.Map // the transaction names already warned about too many subtransactions
 }
 
-// NewClient returns a client that commits at a cluster, and signs its calls with the first of keys.
+// NewClient returns a client that commits through the given cluster, and signs calls with the first key.
 func NewClient(at *cluster.Client, keys wire.Keys, tracer wire.Tracer) *Client {
 	return &Client{cluster: at, keys: keys, tracer: tracer}
 }
 
-// Options configure one transaction. Package concordat documents them, as the functions that set them.
+// Options configure one transaction. See the corresponding With functions in package concordat.
 type Options struct {
-	ID         string // of the present run, unless it is chosen
+	ID         string // the chosen id, or else the id generated for the current run
 	ChosenID   bool
 	Timeout    time.Duration
 	MaxRetries int
@@ -60,13 +60,13 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 	return t.execute(ctx, f)
 }
 
-// Submit commits the payloads that add adds to its context, in a transaction without any other work.
+// Submit commits a transaction that consists only of the payloads added by add.
 func (c *Client) Submit(ctx context.Context, add func(context.Context) error, options Options) (cluster.Result, error) {
 	t := &transaction{Client: c, Options: options, submitted: true}
 	return t.execute(ctx, add)
 }
 
-// Get returns the result of a committed transaction, and otherwise an error that says what is known.
+// Get returns the result of a committed transaction, or an error that describes the transaction's state.
 func (c *Client) Get(ctx context.Context, id string) (cluster.Result, error) {
 	if !wire.ValidID(id) {
 		return cluster.Result{ID: id}, invalidID(id)

@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// abandon rolls back a run that has sent no Submit.
+// abandon rolls back a run whose Submit was never sent.
 func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *request.Request) {
 	r.Close()
 	_ = r.Settle(false)
@@ -20,7 +20,7 @@ func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *reques
 	}
 }
 
-// release gives up the run, and returns its outcome if that is certain.
+// release asks the cluster to abandon the run, and returns the outcome if it is certain.
 func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request) string {
 	sum := r.Effects.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
@@ -31,7 +31,7 @@ func (t *transaction) release(ctx context.Context, st *cluster.Status, r *reques
 	return t.cluster.Release(ctx, st, t.ID, &body)
 }
 
-// commit submits a prepared run. It follows the table "Ending a run" of docs/design/libraries/caller.md.
+// commit submits a prepared run and acts on the response. See "Ending a run" in docs/design/libraries/caller.md.
 func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request.Request) (_ cluster.Result, retry bool, _ error) {
 	sum := r.Effects.Summary()
 	if sum.OnePhase.MayHaveCommitted() {
@@ -39,14 +39,14 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		return result, false, err
 	}
 	if nothingToCommit := len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0; nothingToCommit {
-		if sum.Exposed { // a call that has failed, here or in a service, may have left a branch
+		if sum.Exposed { // a failed call, even a downstream one, may have left a branch behind
 			t.release(ctx, st, r)
 		}
 		return cluster.Result{ID: t.ID, Committed: true}, false, nil
 	}
 
 	body := t.submission(st, r)
-	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close) // while it is repeated, the application needs its connections
+	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close) // r.Close frees the connections if it must be resent
 	result := cluster.Result{ID: t.ID}
 
 	switch {
@@ -56,15 +56,16 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	case err == nil: // ABORT
 		_ = r.Settle(false)
 		_, aborted := resp.Result(t.ID)
-		// A logged ABORT uses up a chosen id, and after a heuristic outcome a part of the work may have committed.
+		// Do not retry a chosen id, which the ABORT has used up, or a heuristic outcome, which may have partly
+		// committed.
 		retry = resp.Reason.Code == "CONFLICT" && !t.ChosenID && !resp.IsHeuristic()
 		return result, retry, aborted
-	case !submit.Sent: // no node can decide to commit
+	case !submit.Sent: // the cluster never received the Submit, so it cannot commit
 		t.abandon(ctx, st, r)
 		return result, false, err.AsError(t.ID, nil)
 	}
 
-	// A proxy may have repeated the Submit, and that copy may commit. So only the Release allows a rollback.
+	// A proxy may have repeated the Submit, and that copy may commit. Roll back only if a Release confirms the abort.
 	aborted := false
 	if body.Run != "" {
 		switch t.release(ctx, st, r) {
@@ -77,7 +78,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		}
 	}
 	if !aborted {
-		r.Effects.TakeCallbacks() // none may run while a copy of the Submit could commit
+		r.Effects.TakeCallbacks() // discard the callbacks, since a copy of the Submit could still commit
 	}
 
 	if !aborted && submit.Unanswered {
@@ -88,7 +89,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	}
 
 	t.cluster.Refresh(st)
-	if t.ChosenID && !t.submitted { // another call may have committed the id, and there may be no retry to find that out
+	if t.ChosenID && !t.submitted {
+		// Another caller may have committed this id. Check now, because there may be no retry that would notice.
 		r.Close()
 		if used := t.cluster.CheckID(ctx, st, t.ID); used != nil {
 			return result, false, used
@@ -97,10 +99,10 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	return result, true, err.AsError(t.ID, wire.ErrConflict)
 }
 
-// reasonOnePhase is the reason of an unknown outcome that the cluster cannot resolve.
+// reasonOnePhase is the reason code for a one-phase commit, whose outcome the cluster cannot resolve.
 const reasonOnePhase = "ONE_PHASE"
 
-// onePhaseResult returns what the application gets for a run that has ended without the cluster.
+// onePhaseResult converts the outcome of a one-phase commit into the application's result.
 func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Result, error) {
 	if outcome.Committed {
 		return cluster.Result{ID: t.ID, Committed: true, OnePhase: true}, nil
@@ -116,7 +118,7 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	sum := r.Effects.Summary()
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
 
-	// With a chosen id, the run tells the cluster that this is not a repetition of another call with the same payloads.
+	// With a chosen id, only the run distinguishes this Submit from another one with the same payloads.
 	if sum.Exposed || t.ChosenID && !t.submitted {
 		body.Run, body.Held, body.Report = r.Run, t.Hold, t.report()
 	}
@@ -126,8 +128,8 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	return body
 }
 
-// complete commits the caller's branches of a committed run, and waits for the others, so that the application can read
-// its writes. resp is nil if only a Release has told the outcome.
+// complete commits the caller's own branches after a COMMIT decision, and waits for the other branches so that the
+// application can read its writes. resp is nil if the outcome came from a Release.
 func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *request.Request, body *cluster.Submission, resp *cluster.Response) (cluster.Result, error) {
 	ownCommitted := r.Settle(true) == nil
 	othersAwaited := resp != nil
@@ -138,12 +140,14 @@ func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *reque
 			resp.Pending = append(resp.Pending, b.Participant)
 		}
 	}
-	if !ownCommitted { // the agents do it, and the cluster waits for them unless the receipts are listed as the caller's own
+	if !ownCommitted {
+		// Leave our branches to the agents. The cluster waits for them only if they are not listed as the caller's own.
 		resp.Pending = append(resp.Pending, wire.Participants(body.OwnReceipts)...)
 		body.Receipts, body.OwnReceipts = slices.Concat(body.Receipts, body.OwnReceipts), nil
 	}
 
-	// A repeated Submit only waits. If it fails, the transaction has still committed, and the result names what is pending.
+	// Repeating the Submit only waits for the branches. If that fails, the transaction is still committed, and the
+	// result lists the pending participants.
 	if !ownCommitted || !othersAwaited {
 		resp = cmp.Or(t.cluster.AwaitBranches(ctx, st, body), resp)
 	}

@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// deadlockMemory is how long the transactions of a name avoid long waits after one of them has timed out.
+// deadlockMemory is how long transactions use short lock timeouts after one with the same name has timed out.
 const deadlockMemory = 10 * time.Second
 
-// suspects are the names of the transactions that probably deadlock across databases.
+// suspects tracks the names of transactions that are suspected of deadlocking across databases.
 type suspects struct {
 	mu    sync.Mutex
 	since map[string]time.Time
@@ -34,11 +34,12 @@ func (s *suspects) contains(name string) bool {
 	return ok && time.Since(since) < deadlockMemory
 }
 
-// lockTimeout chooses how long the next run waits for a lock. If suspicious is true, reaching that limit is a sign of a
-// deadlock.
+// lockTimeout chooses the next run's lock timeout. suspicious reports whether reaching it would suggest a deadlock.
 //
-// A run must wait in the database's queue, or it never gets a popular row. But no database sees a deadlock across two
-// databases, and only this timeout ends one. The jitter lets one side survive.
+// Two needs compete. To acquire a heavily contended row, a run must stay in the database's lock queue, which calls for
+// a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly calls for a
+// short timeout. Runs therefore use a long timeout until their name becomes a suspect. Random jitter lets one side of a
+// deadlock survive.
 func (t *transaction) lockTimeout(timeout time.Duration) (_ time.Duration, suspicious bool) {
 	switch {
 	case !t.mayRetry():

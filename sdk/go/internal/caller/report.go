@@ -1,7 +1,7 @@
 package caller
 
-// The cluster logs nothing about a transaction that rolls back before its Submit. So the caller reports it, for
-// 'concordat tx list' and the console. A report has no SQL values and no messages, because those may be personal data.
+// The cluster knows nothing about a transaction that rolls back before its Submit, so the caller reports it for
+// 'concordat tx list' and the console. Reports omit SQL values and error messages, which may contain personal data.
 
 import (
 	"cmp"
@@ -28,7 +28,7 @@ var (
 	}
 )
 
-// classify names the failure of a run that has ended before its Submit.
+// classify returns the failure code for a run that ended before its Submit. own is the function's error, if any.
 func classify(ctx context.Context, r *request.Request, own error) string {
 	switch f := r.Failures.Overriding(own); {
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():
@@ -73,7 +73,7 @@ func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status,
 	}
 }
 
-// shortName keeps the end of the name, because that of a function starts with the path of its package.
+// shortName truncates the name from the front, because a function's name starts with its long package path.
 func (t *transaction) shortName() string {
 	name := []rune(t.Name)
 	return string(name[max(len(name)-maxReportedName, 0):])
@@ -93,7 +93,7 @@ func (t *transaction) reportWithCalls() *cluster.Report {
 	return report
 }
 
-// reportRollback sends the report if the cluster knows nothing else about the end of the transaction.
+// reportRollback reports a rollback that the cluster has no other record of.
 func (t *transaction) reportRollback(ctx context.Context) {
 	st := t.unlogged
 	if st == nil || t.submitted {
@@ -103,6 +103,6 @@ func (t *transaction) reportRollback(ctx context.Context) {
 	if canceled(ctx) {
 		go t.cluster.Report(ctx, st, t.ID, t.reportWithCalls())
 	} else {
-		t.cluster.Report(ctx, st, t.ID, t.reportWithCalls()) // the process may be about to exit
+		t.cluster.Report(ctx, st, t.ID, t.reportWithCalls()) // wait, because the process may be about to exit
 	}
 }

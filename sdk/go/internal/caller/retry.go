@@ -15,17 +15,17 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-const maxRepeatedCall = 3 // runs that are repeated because a proxy may have repeated a call
+const maxRepeatedCall = 3 // the retry limit for second-call failures that a proxy may have caused
 
-// repeat runs f until a run has an outcome that another run would not change.
+// repeat runs f until a run commits, fails permanently, or exhausts the retry limit or deadline.
 func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (cluster.Result, error) {
-	var cause *wire.Error // of the last run that ended by itself
+	var cause *wire.Error // the error of the last run that was not cut short by the deadline
 	var causeReport cluster.FailureReport
 
 	for ; ; t.retries++ {
 		result, retry, err := t.run(ctx, f)
 		if !retry {
-			// If the deadline has cut this run short, the conflict before it says more about what went wrong.
+			// If the deadline cut this run short, the preceding conflict is the more informative error.
 			if cutShort := err != nil && cause != nil && over(ctx) && interrupted(err); !cutShort {
 				return result, err
 			}
@@ -38,21 +38,22 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 			return result, cause.Because(t.adviceToRetry(cause))
 		}
 
-		// In test mode, ctx lacks the default deadline. That limits only the retries after the first, which may be forced.
+		// In test mode, ctx has no default deadline, so enforce it here. The first retry is exempt, since it may be
+		// forced.
 		testIsOverdue := t.test != nil && t.retries > 0 && time.Since(t.begun) > defaultDeadline
 		if testIsOverdue || !contexts.Sleep(ctx, t.backoff()) {
 			break
 		}
 	}
 
-	cause.ID = t.ID // the report has that of the last run
+	cause.ID = t.ID // match the report, which uses the last run's id
 	return cluster.Result{ID: t.ID}, cause.Because(cmp.Or(ctx.Err(), context.DeadlineExceeded))
 }
 
 func (t *transaction) mayRetry() bool { return t.retries < t.MaxRetries }
 
-// adviceToRetry returns what to add to an error for which no retry is left, or nil. A second call was retried only in case a
-// proxy had repeated it. It usually happens in every run, and has advice of its own.
+// adviceToRetry returns the advice to append when no retries remain. It returns nil for a second call, which usually
+// recurs in every run and comes with its own advice.
 func (t *transaction) adviceToRetry(cause error) error {
 	if errors.Is(cause, wire.ErrSecondCall) {
 		return nil
@@ -70,19 +71,19 @@ func (t *transaction) backoff() time.Duration {
 
 func between(least, most time.Duration) time.Duration { return least + rand.N(max(most-least, 1)) }
 
-// over reports whether ctx has ended, even if its timer has not fired yet.
+// over reports whether ctx is done or past its deadline, even if its timer has not fired yet.
 func over(ctx context.Context) bool {
 	deadline, _ := ctx.Deadline()
 	return ctx.Err() != nil || !time.Now().Before(deadline)
 }
 
-// interrupted reports whether the end of the context may be all that err says.
+// interrupted reports whether err may be merely a consequence of the context ending.
 func interrupted(err error) bool {
 	return !slices.ContainsFunc([]error{wire.ErrUnknownOutcome, wire.ErrAlreadyCommitted, wire.ErrAborted, wire.ErrMissingReceipt}, func(kind error) bool { return errors.Is(err, kind) })
 }
 
-// looksRepeated reports whether a failure is a second call to a database of which the caller has seen no first call.
-// A proxy has probably sent the call twice, and a retry may succeed.
+// looksRepeated reports whether the failure is a second call for which the caller never saw a first call. In that case,
+// a proxy probably sent the call twice, and a retry may succeed.
 func looksRepeated(failure *wire.Failure, r *request.Request) bool {
 	known := slices.Concat(wire.Participants(r.Effects.Summary().Receipts), r.Calls.ProtectedReads())
 	return failure.Kind == wire.ErrSecondCall && !slices.Contains(known, failure.Participant())

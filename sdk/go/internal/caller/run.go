@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// run is one run. If retry is true, the error is an *Error, and another run may succeed.
+// run executes f once and tries to commit. If retry is true, the error is a *wire.Error and another run may succeed.
 func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_ cluster.Result, retry bool, _ error) {
 	if t.test != nil {
 		return t.runInTestMode(ctx, f)
@@ -28,7 +28,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		t.ID = st.IDPrefix + wire.Random(20)
 	} else if !t.submitted {
 		if err := t.cluster.CheckID(ctx, st, t.ID); err != nil {
-			t.unlogged = nil // the id may belong to another call's transaction
+			t.unlogged = nil // send no report, because the id may belong to another caller's transaction
 			return cluster.Result{ID: t.ID}, false, err
 		}
 	}
@@ -38,7 +38,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	lockTimeout, suspicious := t.lockTimeout(timeout)
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
 	run.Serializable = t.isSerializable()
-	onePhase := t.OnePhase && !t.ChosenID // only the cluster's log makes an id an idempotency key
+	onePhase := t.OnePhase && !t.ChosenID // idempotency depends on the cluster's log
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 	t.lastCalls = &r.Calls.Log
@@ -47,7 +47,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
 			t.suspects.add(t.Name)
 		}
-		failure := classify(ctx, r, own) // before the rollback takes time
+		failure := classify(ctx, r, own) // classify first, since the run could time out during the rollback
 		t.abandon(ctx, st, r)
 		t.noteFailure(st, r, failure)
 		runCallbacks(r, false)
@@ -71,9 +71,9 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 }
 
 func runCallbacks(r *request.Request, committed bool) {
-	defer request.LogPanic(r.ID) // the application would take a panic for a rollback
+	defer request.LogPanic(r.ID) // the application would mistake a panic for a rollback
 
-	r.Close() // they may need its connections
+	r.Close() // free the connections, which the callbacks may need
 	request.RunCallbacks(r.Effects.TakeCallbacks(), committed)
 }
 
@@ -86,7 +86,7 @@ func (t *transaction) warnOfSubtransactions(r *request.Request) {
 	}
 }
 
-// work calls f and prepares. After an error or a panic, it calls rollback with what f has returned.
+// work calls f and prepares its work. After an error or panic, it calls rollback with the error that f returned.
 func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func(own error)) (retry bool, err error) {
 	var own error
 	prepared := false
@@ -108,7 +108,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		}
 	}
 
-	// A failure of the run takes precedence, because the function's error is probably only its consequence.
+	// The run's failure takes precedence, because the function's error is probably just a symptom of it.
 	if failure := r.Failures.Overriding(own); failure != nil {
 		retry = failure.Kind == wire.ErrConflict
 		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r) {

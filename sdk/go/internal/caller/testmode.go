@@ -11,11 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// testTimeout limits a run in test mode, which may be paused in a debugger.
+// testTimeout is the run timeout in test mode. It is long enough for a test to be paused in a debugger.
 const testTimeout = time.Hour
 
-// NewTestClient returns a client without a cluster, whose branches are ordinary transactions. Package concordat documents the
-// arguments, as the fields of TestConfig.
+// NewTestClient returns a client that needs no cluster, and whose branches are ordinary transactions. See
+// concordat.TestConfig for the parameters.
 func NewTestClient(forceRetry bool, onPayload func(wire.Payload)) *Client {
 	request.TestMode.Store(true)
 	return &Client{tracer: wire.OrNoTracer(nil), test: &testCluster{forceRetry: forceRetry, onPayload: onPayload}}
@@ -25,7 +25,7 @@ func NewTestClient(forceRetry bool, onPayload func(wire.Payload)) *Client {
 type testCluster struct {
 	forceRetry bool
 	onPayload  func(wire.Payload)
-	committed  sync.Map // the keys are ids
+	committed  sync.Map // the set of committed ids
 }
 
 func (c *testCluster) get(id string) (cluster.Result, error) {
@@ -35,7 +35,7 @@ func (c *testCluster) get(id string) (cluster.Result, error) {
 	return cluster.Result{ID: id, Committed: true}, nil
 }
 
-// runInTestMode is like run.
+// runInTestMode is like run, but commits the branches directly instead of going through a cluster.
 func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context) error) (_ cluster.Result, retry bool, _ error) {
 	if !t.ChosenID {
 		t.ID = "test-" + wire.Random(20)

@@ -17,26 +17,26 @@ const (
 	defaultDeadline = 30 * time.Second
 )
 
-// transaction is one call of Transaction or Submit.
+// transaction is the state of one call to Transaction or Submit, across all its runs.
 type transaction struct {
 	*Client
 	Options
-	submitted bool // it has only payloads
+	submitted bool // whether it came from Submit, and so consists only of payloads
 
 	begun         time.Time
 	retries       int
 	repeatedCalls int
 
 	committed   bool
-	unlogged    *cluster.Status       // with which the last run began, if it was rolled back without an entry in the log
-	lastFailure cluster.FailureReport // of the last run that failed
-	lastCalls   *wire.CallLog         // of the last run
+	unlogged    *cluster.Status       // the last run's Status if its rollback must be reported, or nil
+	lastFailure cluster.FailureReport // why the most recent failed run failed
+	lastCalls   *wire.CallLog         // the calls made by the last run
 }
 
 // isSerializable reports whether the transaction must be serializable across databases (L17).
 func (t *transaction) isSerializable() bool { return t.Isolation == "SERIALIZABLE" }
 
-// join runs f as a part of the request r.
+// join runs the nested function f as part of the existing request r.
 func (t *transaction) join(ctx context.Context, r *request.Request, f func(context.Context) error) (err error) {
 	if err := r.Err(); err != nil {
 		return err
@@ -65,7 +65,7 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	return f(ctx)
 }
 
-// execute is the whole transaction, with its span and its report.
+// execute validates the options and runs the transaction, including its retries, trace span and rollback report.
 func (t *transaction) execute(ctx context.Context, f func(context.Context) error) (cluster.Result, error) {
 	switch {
 	case t.ChosenID && !wire.ValidID(t.ID):
@@ -85,14 +85,14 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 	t.begun = time.Now()
 
 	ctx, endSpan := t.tracer.Start(ctx, "concordat.transaction", nil)
-	defer func() { // also after a panic
+	defer func() { // deferred so that panics are reported too
 		t.reportRollback(ctx)
 		endSpan(t.attributes(), !t.committed)
 	}()
 	return t.repeat(ctx, f)
 }
 
-// attributes returns those of the transaction's span.
+// attributes returns the attributes for the transaction's span.
 func (t *transaction) attributes() map[string]any {
 	attributes := map[string]any{"concordat.name": t.shortName(), "concordat.id": t.ID, "concordat.retries": t.retries}
 	if t.lastFailure.Failure != "" {

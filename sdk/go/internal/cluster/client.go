@@ -1,5 +1,6 @@
-// Package cluster is the client of the cluster's HTTP interface. It finds a node that can reach the leader, follows a
-// failover, and repeats a request until it has an answer. What an answer means for a run is up to package caller.
+// Package cluster is the client for the cluster's HTTP API. It finds a node that can reach the leader, follows
+// failovers, and resends a request until it is answered. Each transmission of a request is called a try. Package caller
+// decides what the answer means for a run.
 package cluster
 
 import (
@@ -18,14 +19,14 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// These limit a Status, another try, and the wait for a Release. Tests raise them, so that a busy machine changes no result.
+// These timeouts are variables so that tests can raise them, to stay reliable on a busy machine.
 var StatusTimeout, TryTimeout, ReleaseWait = time.Second, 5 * time.Second, time.Second
 
-// Config says how to reach the cluster. Package concordat documents its fields.
+// Config specifies how to reach the cluster. See concordat.Config for the fields.
 type Config struct {
 	Nodes                  []string
 	Credentials, Token, CA string
-	Tracer                 wire.Tracer // not nil
+	Tracer                 wire.Tracer // must not be nil
 }
 
 // A Client sends requests to the cluster. It is safe for concurrent use.
@@ -39,11 +40,11 @@ type Client struct {
 	detector  failureDetector
 
 	mu         sync.Mutex
-	status     *Status       // nil if the nodes must be asked
-	failed     string        // the node of the last failed try
-	search     *search       // in progress
-	unanswered int           // Submits that are being repeated
-	answered   chan struct{} // closed when that falls to 0
+	status     *Status       // the cached Status, or nil if the nodes must be queried
+	failed     string        // the node at which a try last failed
+	search     *search       // the leader search in progress, or nil
+	unanswered int           // the number of unanswered Submits being resent
+	answered   chan struct{} // closed when unanswered drops to 0
 }
 
 // NewClient checks the configuration and reads the credentials. It does not connect.
@@ -63,7 +64,7 @@ func NewClient(config Config) (*Client, error) {
 	for _, node := range config.Nodes {
 		u, err := url.Parse(node)
 		switch public, _, hasQuery := strings.Cut(node, "?"); {
-		case hasQuery: // it may be secret, and errors name the node
+		case hasQuery: // the query may contain a secret, and error messages quote the URL
 			return nil, fmt.Errorf("concordat: remove the query string from the URL of the node %s", public)
 		case err != nil || u.Host == "" || u.Scheme != "https" && u.Scheme != "http":
 			return nil, fmt.Errorf("concordat: the node %q is not a URL such as https://HOST:7201", node)
@@ -96,8 +97,8 @@ func (c *Client) Close() {
 	c.CloseIdleConnections()
 }
 
-// CloseIdleConnections makes the next requests connect again. Behind a load balancer, that is the only way to be rid
-// of the connections that lead to a dead machine.
+// CloseIdleConnections forces subsequent requests to reconnect. Behind a load balancer, this is the only way to discard
+// connections to a dead machine.
 func (c *Client) CloseIdleConnections() {
 	if c.transport != nil {
 		(&http.Client{Transport: c.transport}).CloseIdleConnections()

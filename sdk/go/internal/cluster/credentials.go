@@ -20,10 +20,10 @@ type dialError struct{ error }
 
 func (e dialError) Unwrap() error { return e.error }
 
-// errNotNode means that the server's certificate has another role.
+// errNotNode means that the server's certificate names a role other than node.
 var errNotNode = errors.New("the server is not a node")
 
-// dial connects to a node. It reads the credentials each time, because they are renewed.
+// dial connects to a node. It reloads the credentials each time, to pick up renewed certificates.
 func (c Config) dial(ctx context.Context, network, address string, secure bool) (conn net.Conn, err error) {
 	dialer := &net.Dialer{Timeout: 3 * time.Second}
 	var config *tls.Config
@@ -73,7 +73,7 @@ func (c Config) tls() (*tls.Config, error) {
 	return config, nil
 }
 
-// readCredentials returns the certificates and the key in PEM, and the CAs if they have a file of their own.
+// readCredentials returns the PEM-encoded certificates and key, and also the CAs if they are in a separate file.
 func readCredentials(path string) (identity, authorities []byte, err error) {
 	if info, err := os.Stat(path); err != nil || !info.IsDir() {
 		identity, err = os.ReadFile(path)
@@ -85,7 +85,8 @@ func readCredentials(path string) (identity, authorities []byte, err error) {
 	return append(append(certificate, '\n'), key...), authorities, cmp.Or(err1, err2, err3)
 }
 
-// verifyRole rejects a participant or client on the node's host, whose certificate has the same CA.
+// verifyRole rejects certificates whose SPIFFE role is not node. Checking the host name is not enough, because a
+// participant or client on a node's host has a certificate from the same CA.
 func verifyRole(state tls.ConnectionState) error {
 	for _, uri := range state.PeerCertificates[0].URIs {
 		if parts := strings.Split(uri.Path, "/"); uri.Scheme == "spiffe" && len(parts) == 3 && parts[1] != "node" {

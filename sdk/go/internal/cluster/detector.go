@@ -7,30 +7,31 @@ import (
 	"time"
 )
 
-// A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep
-// its locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. So slow tries ask the nodes.
-// See "Following a failover" in docs/design/libraries/cluster.md.
+// A machine that dies does not close its connections. A request sent to it would wait for its full timeout while the
+// run holds locks. Slowness alone proves nothing, however, since a Submit may be waiting for a vote. While any request
+// is slow, the client therefore probes all nodes for evidence of a failover. See "Following a failover" in
+// docs/design/libraries/cluster.md.
 const (
-	slowAfter     = 500 * time.Millisecond // the detector then watches a try
-	probeInterval = 100 * time.Millisecond // between two probes to an address
-	silentAfter   = 10                     // probes in a row without a response
+	slowAfter     = 500 * time.Millisecond // when a try starts to count as slow
+	probeInterval = 100 * time.Millisecond // the time between probes of an address
+	silentAfter   = 10                     // consecutive unanswered probes that mark an address as unresponsive
 )
 
-// failureDetector asks the nodes for their Status on behalf of all slow tries of a client. It runs while there are any.
+// failureDetector probes the nodes on behalf of all of a client's slow tries, for as long as there are any.
 type failureDetector struct {
 	mu      sync.Mutex
 	waiting map[*slowTry]struct{}
-	// unanswered counts the probes to each address since its last response. It is nil unless the detector runs.
+	// unanswered counts the probes sent to each address since its last response. It is nil while the detector is idle.
 	unanswered map[string]int
 }
 
 type slowTry struct {
-	status *Status // with which it was sent
+	status *Status // the Status under which the try was sent
 	giveUp context.CancelCauseFunc
 }
 
-// watch returns the context for a try that is sent with st. It is cancelled if the try is better sent to another node.
-// The caller must call stop when the try has ended.
+// watch returns the context for a try sent under st. The context is cancelled if the request should be resent to
+// another node. Call stop when the try ends.
 func (c *Client) watch(ctx context.Context, st *Status) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(slowAfter, func() {
@@ -45,7 +46,7 @@ func (c *Client) watch(ctx context.Context, st *Status) (_ context.Context, stop
 	return ctx, func() { timer.Stop(); cancel(nil) }
 }
 
-// join adds a try to the detector, and starts that if necessary.
+// join registers a slow try, and starts the detector if it is idle.
 func (c *Client) join(try *slowTry) {
 	d := &c.detector
 	d.mu.Lock()
@@ -62,8 +63,8 @@ func (c *Client) join(try *slowTry) {
 	d.waiting[try] = struct{}{}
 }
 
-// probeAll sends a probe to each address, or stops the detector and returns false. It does not wait for earlier
-// probes: behind a load balancer, one may hang at the dead machine while the next reaches a node that lives.
+// probeAll probes every address. If no slow tries remain, it stops the detector and returns false. It does not wait for
+// earlier probes: behind a load balancer, one may hang on the dead machine while the next reaches a healthy node.
 func (c *Client) probeAll() bool {
 	d := &c.detector
 	d.mu.Lock()
@@ -83,7 +84,7 @@ func (c *Client) probeAll() bool {
 	return true
 }
 
-// learn gives up the tries that the result of a probe shows to be hopeless.
+// learn processes a probe's result, and cancels the tries that are no longer worth waiting for.
 func (c *Client) learn(news *Status, err *TryError) {
 	d := &c.detector
 	d.mu.Lock()
@@ -108,12 +109,13 @@ func (c *Client) learn(news *Status, err *TryError) {
 	}
 }
 
-// reasonToGiveUp returns nil if a try that was sent with old should go on waiting. news names a leader.
+// reasonToGiveUp returns why a try sent under old should be cancelled, or nil if it should keep waiting. news is a
+// fresh Status that names a leader.
 func reasonToGiveUp(old, news *Status, silent bool) error {
 	switch {
 	case news.ClusterID != old.ClusterID || news.Timeline != old.Timeline:
 		return nil
-	case news.Leader != old.Leader && news.Term > old.Term: // a node that lags names a leader of an earlier term
+	case news.Leader != old.Leader && news.Term > old.Term: // a lagging node may report an earlier term's leader
 		return fmt.Errorf("no answer, and node %s leads now", news.Leader)
 	case silent:
 		return fmt.Errorf("the node no longer answers, but %s does", news.address)

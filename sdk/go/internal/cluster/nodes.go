@@ -8,9 +8,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-const statusAge = 10 * time.Second // after which the client asks again
+const statusAge = 10 * time.Second // how long a Status is cached
 
-// Status is what the node in use has said about the cluster.
+// Status is a node's description of the cluster.
 type Status struct {
 	Index     string `json:"index"`
 	IDPrefix  string `json:"id_prefix"`
@@ -20,11 +20,11 @@ type Status struct {
 	ClusterID string `json:"cluster_id"`
 	Timeline  string `json:"timeline"`
 
-	address string // the URL that has answered, which may be a load balancer's
+	address string // the URL that responded, which may be a load balancer's
 	at      time.Time
 }
 
-// search is one round of asking the nodes, which concurrent callers share.
+// search is one round of leader discovery, shared by concurrent callers.
 type search struct {
 	done   chan struct{}
 	status *Status
@@ -53,7 +53,7 @@ func (c *Client) node(ctx context.Context) (*Status, *TryError) {
 	}
 }
 
-// ask asks all nodes at once. It prefers the leader, and any other node to the one that has just failed.
+// ask queries all nodes concurrently. It prefers the leader, but uses the node that just failed only as a last resort.
 func (c *Client) ask(s *search, failed string) {
 	type answer struct {
 		status *Status
@@ -95,7 +95,7 @@ func (c *Client) ask(s *search, failed string) {
 	close(s.done)
 }
 
-// statusAt asks one address for its Status. It fails unless that node can take a call to a leader.
+// statusAt fetches the Status from one address. It fails unless that node is the leader or can forward to it.
 func (c *Client) statusAt(address string) (*Status, *TryError) {
 	st := &Status{address: address, at: time.Now()}
 	if err := c.try(context.Background(), StatusTimeout, address+"/v1/cluster", "", nil, st); err != nil {
@@ -106,7 +106,7 @@ func (c *Client) statusAt(address string) (*Status, *TryError) {
 	switch {
 	case st.Leader == "" && !st.Ready:
 		err.Message, err.Details.Reason = address+" knows no leader", "NO_LEADER"
-	case st.ClusterID == "": // it has not applied its log yet, and every node would reject a call without the id
+	case st.ClusterID == "": // the node has not applied its log yet, and our requests need the cluster id
 		err.Message, err.Details.Reason = address+" is still starting", "NOT_READY"
 	default:
 		return st, nil
@@ -114,8 +114,8 @@ func (c *Client) statusAt(address string) (*Status, *TryError) {
 	return st, err
 }
 
-// forget makes the client ask the nodes again, unless it has done so since st; it then returns false. failed is a node
-// to avoid, or empty.
+// forget invalidates the cached Status, and returns false if st was no longer the cached one. failed names a node for
+// the next search to avoid, or is empty.
 func (c *Client) forget(st *Status, failed string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -129,8 +129,8 @@ func (c *Client) forget(st *Status, failed string) bool {
 // Refresh makes the next run begin with a Status that is newer than st.
 func (c *Client) Refresh(st *Status) { c.forget(st, "") }
 
-// Ready waits until the cluster has a leader that answers, and returns the Status for a run. A run that started earlier
-// would prepare branches that nothing can decide, and they would keep their locks.
+// Ready waits until the cluster has a responsive leader, and returns the Status for a new run. Without a leader, a run
+// would prepare branches that hold locks and cannot be decided.
 func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 	var last *TryError
 	for tries := 0; ; tries++ {
@@ -163,7 +163,7 @@ func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 	}
 }
 
-// block counts a Submit that is being repeated, until the returned function is called.
+// block prevents new runs from starting while a Submit is being resent, until unblock is called.
 func (c *Client) block() (unblock func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

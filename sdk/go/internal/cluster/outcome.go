@@ -8,7 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Result describes a transaction. Package concordat documents its fields.
+// Result describes a transaction. See concordat.Result for the fields.
 type Result struct {
 	ID        string
 	Committed bool
@@ -29,15 +29,15 @@ type Response struct {
 		Base64      json.RawMessage `json:"result_base64"`
 	}
 
-	// A Check has one of these.
+	// The response to a Check sets one of these fields.
 	Free        bool
 	Transaction *Response
 }
 
-// IsHeuristic reports whether a branch has not followed the outcome.
+// IsHeuristic reports whether a branch was lost or settled by hand, so that the data may not match the outcome.
 func (r *Response) IsHeuristic() bool { return r.Heuristic != "" && r.Heuristic != "HEURISTIC_NONE" }
 
-// Result returns what the application gets for the response.
+// Result converts the response into the application's result or error.
 func (r *Response) Result(id string) (Result, error) {
 	result := Result{ID: id}
 	if r.IsHeuristic() {
@@ -69,7 +69,7 @@ func (r *Response) Result(id string) (Result, error) {
 	return result, nil
 }
 
-// Get returns the result of a committed transaction, and otherwise an error that says what is known.
+// Get returns the result of a committed transaction, or an error that describes the transaction's state.
 func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 	st, notReady := c.Ready(ctx)
 	if notReady != nil {
@@ -89,7 +89,7 @@ func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 	}
 }
 
-// CheckID returns nil if the chosen id is free.
+// CheckID returns nil if the chosen id is unused. It waits while another transaction with that id is undecided.
 func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 	for tries := 0; ; tries++ {
 		var resp Response

@@ -11,22 +11,22 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
 )
 
-// Delivery is what became of the tries of a request.
+// Delivery summarizes what may have happened across all tries of a request.
 type Delivery struct {
-	Sent       bool // one may have reached a node
-	Unanswered bool // one may still take effect
+	Sent       bool // at least one try may have reached a node
+	Unanswered bool // at least one failed try may still take effect
 }
 
-// call is a request to the cluster, with what became of its tries.
+// call is a request to the cluster, together with its delivery state.
 type call struct {
 	path     string
 	body     any    // nil for a GET
-	repeated func() // is called after each failed try that will be repeated; may be nil
+	repeated func() // called before the request is resent; may be nil
 
 	Delivery
 }
 
-// do repeats a call until it has an answer that another try would not change, or ctx ends. st is the Status to begin with.
+// do resends a call until it gets a definitive answer or ctx is done. st identifies the cluster that must answer.
 func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) *TryError {
 	var body []byte
 	if call.body != nil {
@@ -40,7 +40,7 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 	for tries := 0; ; tries++ {
 		now, err := c.node(ctx)
 		if err == nil {
-			if now.ClusterID == st.ClusterID { // another cluster must reject the call
+			if now.ClusterID == st.ClusterID { // otherwise keep the old id, so that a different cluster rejects the call
 				st = now
 			}
 			*out = Response{}
@@ -52,7 +52,7 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 				return nil
 			}
 
-			// A try that was sent and not rejected may still take effect, whatever later tries say.
+			// A try that was sent and not rejected may still take effect, regardless of the results of later tries.
 			call.Sent = call.Sent || err.sent()
 			call.Unanswered = call.Unanswered || err.sent() && !err.rejected()
 			if !err.resend() {
@@ -80,8 +80,8 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 	}
 }
 
-// pause waits between tries, and returns false if ctx ends first. The pauses grow slowly, so that a caller does not
-// sleep long past the end of an election.
+// pause backs off between tries, and returns false if ctx ends first. The backoff grows slowly, so that callers resume
+// soon after a leader election ends.
 func pause(ctx context.Context, tries int) bool {
 	milliseconds := min(10*math.Pow(1.25, float64(tries)), 500)
 	return contexts.Sleep(ctx, time.Duration(milliseconds)*time.Millisecond)

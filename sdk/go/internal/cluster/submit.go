@@ -27,26 +27,26 @@ type Submission struct {
 	Participant string         `json:"participant,omitempty"` // only in a Release
 }
 
-// A Report tells the cluster how a transaction has fared, for its list of transactions.
+// A Report summarizes a transaction for the cluster's transaction list.
 type Report struct {
 	Name     string `json:"name"`
 	Duration string `json:"duration"`
 	Retries  int    `json:"retries"`
 	FailureReport
 
-	// A Submit has neither.
+	// Calls are listed only in a separate Report request, never in a Submit.
 	Calls        []CallReport `json:"calls,omitempty"`
 	OmittedCalls int          `json:"omitted_calls,omitempty"`
 }
 
-// CallReport describes a call of the last run.
+// CallReport describes a call made by the last run.
 type CallReport struct {
 	Service  string `json:"service"`
 	Status   int    `json:"status"`
 	Duration string `json:"duration"`
 }
 
-// FailureReport says why and where a run has failed.
+// FailureReport describes why and where a run failed.
 type FailureReport struct {
 	Failure     string `json:"failure,omitempty"`
 	Participant string `json:"participant,omitempty"`
@@ -55,11 +55,11 @@ type FailureReport struct {
 // Seconds formats a duration for the cluster.
 func Seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) }
 
-// Submit repeats a Submit until it has an answer, and calls repeated after each try that has failed. An answer has an outcome.
+// Submit asks the cluster to commit, and resends the request until it is answered. It calls repeated before each
+// resend. If there is no error, the response's outcome is COMMIT or ABORT.
 //
-// While the Submit is unanswered and being repeated, the client starts no run: each would leave prepared branches that
-// nothing can decide. One with payloads may only be waiting for a vote, which must not stop the runs that do not need that
-// participant.
+// While a Submit is unanswered, the client starts no new runs, since each would leave prepared branches that cannot be
+// decided. A Submit with payloads is exempt: it may merely be waiting for one slow participant's vote.
 func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repeated func()) (*Response, Delivery, *TryError) {
 	var unblock func()
 	submit := &call{path: "/v1/transactions", body: body}
@@ -82,7 +82,7 @@ func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repea
 	return &resp, submit.Delivery, err
 }
 
-// AwaitBranches repeats the Submit of a committed run, which only waits for its branches. It returns nil if that fails.
+// AwaitBranches waits for a committed run's branches by repeating its Submit. It returns nil if that fails.
 func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission) *Response {
 	ctx, cancel := context.WithTimeout(ctx, TryTimeout)
 	defer cancel()
@@ -94,8 +94,8 @@ func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission
 	return &resp
 }
 
-// Release gives up a run, and returns its outcome if that is certain. The tries go on after it has stopped waiting,
-// or the locks would stay until the run's timeout.
+// Release asks the cluster to abandon a run, and returns the outcome if it is certain. After ReleaseWait, it returns ""
+// but keeps trying in the background, so that the locks are freed before the run's timeout.
 func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission) string {
 	release := &call{path: "/v1/transactions/" + id + ":release", body: body}
 
@@ -119,8 +119,8 @@ func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submi
 	}
 }
 
-// Report tells the cluster about a transaction that it has not logged. That is only a diagnosis, so it gets one try.
+// Report describes a transaction that the cluster has not logged. It is only diagnostic, so it is never resent.
 func (c *Client) Report(ctx context.Context, st *Status, id string, report *Report) {
-	body, _ := json.Marshal(Submission{Report: report}) // strings and numbers always work
+	body, _ := json.Marshal(Submission{Report: report}) // cannot fail for strings and numbers
 	_ = c.try(context.WithoutCancel(ctx), reportTimeout, st.address+"/v1/transactions/"+id+":report", st.ClusterID+"/"+st.Timeline, body, &struct{}{})
 }

@@ -19,7 +19,7 @@ import (
 
 const maxResponse = 32 << 20
 
-// TryError is why a try has failed.
+// TryError describes the failure of one attempt to send a request.
 type TryError struct {
 	Message string `json:"message"`
 	Details struct {
@@ -29,8 +29,8 @@ type TryError struct {
 		Participant string `json:"participant"`
 	} `json:"details"`
 
-	status int   // 0 without a response
-	cause  error // without a response
+	status int   // the HTTP status, or 0 if there was no response
+	cause  error // why there was no response
 }
 
 func (e *TryError) reason() string {
@@ -42,7 +42,7 @@ func (e *TryError) reason() string {
 
 func (e *TryError) sent() bool { return !errors.As(e.cause, &dialError{}) }
 
-// rejected reports whether the node says that the try has had no effect. A status alone may be a proxy's.
+// rejected reports whether a node guarantees that the try had no effect. A status alone could come from a proxy.
 func (e *TryError) rejected() bool { return e.Details.Rejected == "true" }
 
 // resend reports whether the same request should be sent again.
@@ -53,7 +53,7 @@ func (e *TryError) resend() bool {
 	return slices.Contains([]int{0, 429, 502, 503, 504}, e.status)
 }
 
-// permanent reports whether a failed Status needs another configuration, not more time.
+// permanent reports whether a Status request failed because of the configuration, so that waiting will not help.
 func (e *TryError) permanent() bool {
 	var verification *tls.CertificateVerificationError
 	var alert *net.OpError

@@ -1,4 +1,4 @@
-// Package contexts has the few operations on a context that the standard library lacks.
+// Package contexts provides a few context helpers that the standard library lacks.
 package contexts
 
 import (
@@ -19,7 +19,7 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// WithValues returns a context that ends with ctx, and has the values of another.
+// WithValues returns a context that takes its deadline and cancellation from ctx, and its values from values.
 func WithValues(ctx, values context.Context) context.Context { return withValues{ctx, values} }
 
 type withValues struct {

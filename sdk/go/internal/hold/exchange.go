@@ -17,41 +17,43 @@ import (
 const (
 	maxMisses      = 256
 	unpausedMisses = 32
-	// stickyTries is how many tries in a row must fail in the same way before the connection gets the blame.
+	// stickyTries is the number of identical consecutive rejections after which new connections are used.
 	stickyTries = 4
 	// maxConnectFailures is how many tries in a row must fail to connect before the whole service counts as down.
 	maxConnectFailures = 16
 )
 
-// A Sender is all that the calls of a request know about it. Its fields do not change once the application's code runs.
+// A Sender is the information about a request that its outgoing calls need. Its fields do not change once application
+// code is running.
 type Sender struct {
 	*branch.Scope
-	Header      wire.Run // the request's own, from which those of its calls are made
+	Header      wire.Run // the request's own header, from which outgoing headers are derived
 	Keys        wire.Keys
-	Holding     bool                               // its calls ask services to hold
+	Holding     bool                               // whether outgoing calls ask services for a hold
 	InjectTrace func(context.Context, http.Header) // may be nil
 }
 
-// An Exchange sends a request until it reaches a process that serves it: the holder of its ticket, or one that is not busy.
+// An Exchange resends a request until a replica accepts it. A replica answers "elsewhere" if it is not the holder, and
+// "busy" if it cannot take more work. In both cases the handler has not run, so resending is safe.
 type Exchange struct {
 	From       *Sender
 	Send       wire.SendFunc
 	Method     string
-	Header     http.Header // the application's
+	Header     http.Header // the application's headers
 	Repeatable bool
 	Tickets    wire.Tickets
 
 	end string // wire.Prepare, wire.Drop, or empty for an ordinary call
 }
 
-// Run returns the last reply, with its verified header. The error is a *Failure if it gave up, and otherwise that of ctx.
+// Run returns the last reply and its verified header. The error is a *wire.Failure if Run gave up, or else ctx's.
 func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	var (
 		misses, missesInARow, refusals int
 		lastMiss                       string
 		newConnection                  bool
 	)
-	giveUpAt := e.From.Remaining() / 2 // the rest of the time is for a retry
+	giveUpAt := e.From.Remaining() / 2 // leave half of the time for a retry
 
 	for {
 		reply, response := e.tryUntilConnected(ctx, newConnection)
@@ -67,7 +69,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 				lastMiss, missesInARow = response.Value, 0
 			}
 			missesInARow++
-			if misses >= unpausedMisses { // callers that move in step could keep missing behind a round-robin balancer
+			if misses >= unpausedMisses { // add jitter, or callers in lockstep could keep missing at a round-robin balancer
 				pause = rand.N(2 * time.Millisecond)
 			}
 
@@ -83,7 +85,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 			return reply, response, nil
 		}
 
-		// A balancer that works on connections sends everything on this one to the same replica.
+		// A connection-level load balancer always routes a reused connection to the same replica.
 		newConnection = newConnection || max(missesInARow, refusals) >= stickyTries
 		if !contexts.Sleep(ctx, pause) {
 			return reply, response, ctx.Err()
@@ -105,7 +107,7 @@ func (e Exchange) tryUntilConnected(ctx context.Context, newConnection bool) (wi
 	}
 }
 
-// try signs a new header each time, so that the response to one try cannot pass for that of another.
+// try sends the request once. It signs a fresh header, so that one try's response cannot be replayed for another.
 func (e Exchange) try(ctx context.Context, newConnection bool) (wire.Reply, wire.Response) {
 	from := e.From
 	run := from.Header

@@ -8,22 +8,22 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
-// A heldBranch is a branch that remembers which step each of its calls was.
+// A heldBranch is a branch together with the calls that have used it, so that later calls can be rolled back.
 type heldBranch struct {
 	*localtx.Branch
 	calls []heldCall
 }
 
-// heldCall is the use of a held branch by one call. It begins with a savepoint that stays open.
+// heldCall records one call's use of a held branch. Each call starts with a savepoint that stays open.
 type heldCall struct {
-	step int // its index in the hold
+	step int // the call's index in Hold.steps
 
 	// These are set when the call ends.
 	ended, wrote, watched bool
-	lostLocks             bool // it has returned rows that the caller believes to be locked, and nothing protects them
+	lostLocks             bool // a local rollback released row locks on which the caller still relies
 }
 
-// setCalls also tells the branch what it must know about its calls.
+// setCalls replaces the calls, and updates the branch's fields that are derived from them.
 func (b *heldBranch) setCalls(calls []heldCall) {
 	b.calls = calls
 	b.Depth, b.HasEarlierCalls = len(calls), calls[0].ended
@@ -45,8 +45,8 @@ func (h *Hold) HasBranches() bool { return len(h.branches) > 0 }
 // HasBranchIn reports whether the hold has a branch in this pool.
 func (h *Hold) HasBranchIn(p *branch.Pool) bool { return h.find(p) != nil }
 
-// Borrow lends the request the hold's branch in p, or else begins one with these options. If it returns a branch, the request
-// has that branch even after an error.
+// Borrow lends the hold's branch in p to the request, beginning a new branch if necessary. If the returned branch is
+// not nil, the request is responsible for it even if there is also an error.
 func (h *Hold) Borrow(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
 	b := h.find(p)
 	if b == nil {
@@ -94,14 +94,15 @@ func (h *Hold) EndCall() error {
 	return nil
 }
 
-// rewind undoes the calls after the first n steps of the hold.
+// rewind rolls back the calls made after the hold's first n steps.
 func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	kept := slices.IndexFunc(b.calls, func(c heldCall) bool { return c.step >= n })
 	switch {
 	case kept < 0:
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
-		// The sender of the first call may have passed its reads on in a 404. So the snapshot lasts as long as the hold.
+		// Keep the branch and its snapshot. The sender of the discarded call may have turned its reads into a 404 that
+		// the caller relies on.
 		b.setCalls([]heldCall{{step: 0, ended: true}})
 		return b.RewindCalls(ctx, 1, true)
 	case kept == 0:
@@ -113,7 +114,7 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	return b.RewindCalls(ctx, kept+1, false)
 }
 
-// joinCalls gives the branch to the request that prepares it, as if that had done the work of all calls.
+// joinCalls hands the branch to the request that will prepare it, merging the state of all earlier calls.
 func (b *heldBranch) joinCalls(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {

@@ -1,7 +1,21 @@
-// Package hold keeps a service's branches open between the calls of one run, so that the calls see each other's writes.
+// Package hold keeps a service's branches open between the calls of one run.
 //
-// In the service, a [Holder] has a [Hold] for each such run, and answers each call with a ticket for its step.
-// In the sender, [Remotes] keeps those tickets, and exchanges them for receipts at the end.
+// A service normally prepares its branch before it responds. A prepared branch accepts no more statements, so a second
+// call could not see the first call's writes. With a hold, the service leaves the branch open and returns a ticket
+// instead of a receipt. The ticket names the replica and the latest call, or step.
+//
+// For example, a caller creates an order and then adds a line to it:
+//
+//  1. Replica A inserts the order, keeps the connection, and returns a ticket for step 1.
+//  2. The second call carries that ticket, but reaches replica B. B answers "elsewhere" without running the handler,
+//     and the caller's library resends the request.
+//  3. A sets a savepoint, inserts the line, and returns a ticket for step 2. If this response is lost and the call is
+//     repeated with the first ticket, A rolls back to the savepoint, so the line is inserted only once.
+//  4. When the transaction function returns, the caller sends its latest ticket with end=prepare. A prepares the branch
+//     and returns the receipt.
+//
+// In the service, a [Holder] keeps one [Hold] per run. On the calling side, [Remotes] tracks the tickets. See
+// docs/design/libraries/hold.md for the specification.
 package hold
 
 import (
@@ -17,42 +31,44 @@ import (
 
 const pingInterval = time.Second
 
-// A Callback of the application waits for the outcome of the work around it.
+// A Callback is an application function to call once the outcome is known.
 type Callback = func(committed bool)
 
-// A Hold keeps a service's branches open between the calls of one run. Each call is a request of its own, which gets the
-// hold's turn from Holder.Enter, borrows the branches that it uses, and adds a step when it answers. The exported methods
-// need that turn, and Leave gives it up.
+// A Hold keeps a service's branches open between the calls of one run. Each call is a separate request, which locks the
+// hold with Holder.Enter, borrows the branches that it needs, and records a step when it responds. The exported methods
+// require that lock, and Leave releases it.
 //
-// The service cannot know whether a response has arrived. The next ticket tells it: all steps after that one are undone.
+// The service cannot know whether its response reached the caller. The next request presents the last ticket that the
+// caller received, and any later steps are rolled back.
 type Hold struct {
 	holder *Holder
 	run    string // ID:RUN
 
-	ctx    context.Context // ends when the hold must end
+	ctx    context.Context // cancelled to end the hold
 	cancel func()
 	ended  chan struct{}
 
-	dropPatience atomic.Int64 // how long a request with end=drop can wait for the remote holds, as a time.Duration
+	dropPatience atomic.Int64 // how long an end=drop request can wait for downstream holds, as a time.Duration
 
-	// turn belongs to the request that is being served, and guards the fields below. A request takes its own turn first.
+	// turn is the lock held by the request being served, and guards the fields below. A request must acquire its own
+	// lock before this one.
 	turn     chan struct{}
-	unlink   func() bool   // keeps the end of ctx from cancelling that request
-	borrowed []*heldBranch // by that request
-	deadline time.Time     // of the first call
-	timer    *time.Timer   // for the deadline; nil before the first step
+	unlink   func() bool   // stops ctx from cancelling the current request
+	borrowed []*heldBranch // the branches in use by the current request
+	deadline time.Time     // set by the first call
+	timer    *time.Timer   // fires at the deadline; nil before the first step
 	steps    []step
 	branches []*heldBranch
-	reads    []*branch.ProtectedReads // of the requests that it has served, which learn of them when branches and remote holds end
+	reads    []*branch.ProtectedReads // one per request served; filled in as branches and remote holds end
 }
 
-// Work is what a call leaves in its hold, beside its statements.
+// Work is what a call adds to its hold, apart from its database changes.
 type Work struct {
 	Callbacks []Callback
-	Remotes   []*Remote // the holds that it has begun in other services
+	Remotes   []*Remote // the holds that the call began in other services
 }
 
-// A step is one execution of a call. That of a failed call has no writes.
+// A step is one execution of a call. A failed call is also a step, but its writes have been rolled back.
 type step struct {
 	id string
 	Work
@@ -82,23 +98,23 @@ func newHold(holder *Holder, scope *branch.Scope, cancel func()) *Hold {
 	return h
 }
 
-// serve passes the turn to a request, which cancel ends.
+// serve attaches a request to the hold, so that ending the hold calls cancel.
 func (h *Hold) serve(scope *branch.Scope, cancel func()) {
 	h.unlink = context.AfterFunc(h.ctx, cancel)
 	h.reads = append(h.reads, scope.Reads)
 }
 
-// Leave ends the request's use of the hold and of its branches.
+// Leave unlocks the hold. The request must not use the hold or its branches afterwards.
 func (h *Hold) Leave() {
 	h.borrowed = nil
 	h.unlink()
 	h.endTurn()
 }
 
-// Deadline returns when the hold ends, unless this is its first call.
+// Deadline returns when the hold expires. ok is false during the first call, which sets the deadline.
 func (h *Hold) Deadline() (_ time.Time, ok bool) { return h.deadline, h.timer != nil }
 
-// takeTurn returns false if ctx or the hold ends first.
+// takeTurn locks the hold. It returns false if ctx or the hold ends first.
 func (h *Hold) takeTurn(ctx context.Context) bool {
 	select {
 	case h.turn <- struct{}{}:
@@ -110,14 +126,14 @@ func (h *Hold) takeTurn(ctx context.Context) bool {
 }
 
 func (h *Hold) endTurn() {
-	if len(h.steps) == 0 { // no ticket leads here
+	if len(h.steps) == 0 { // no valid ticket refers to this hold
 		h.cancel()
 	}
 	<-h.turn
 }
 
-// supervise ends the hold when its time has come. Until then it checks the idle connections: an agent ends the sessions
-// of a hold that its caller has lost, and their places in the pool must not stay taken until the timeout.
+// supervise cleans up when the hold ends, and pings its idle connections until then. When a caller loses track of a
+// hold, an agent kills its database sessions, and the pings free their slots in the pool before the timeout.
 func (h *Hold) supervise() {
 	for contexts.Sleep(h.ctx, pingInterval) && h.takeTurn(h.ctx) {
 		if slices.ContainsFunc(h.branches, (*heldBranch).IsBroken) {
@@ -126,7 +142,7 @@ func (h *Hold) supervise() {
 		h.endTurn()
 	}
 
-	h.turn <- struct{}{} // for good
+	h.turn <- struct{}{} // never unlocked again
 	h.rewind(0)
 	if h.timer != nil {
 		h.timer.Stop()

@@ -12,15 +12,15 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// The reasons why a service does not run a handler, although nothing has failed. The sender tries again.
+// These errors ask the sender to try again. The handler has not run, and the run has not failed.
 var (
 	ErrElsewhere = errors.New("concordat: another replica holds the work of this transaction")
 	ErrBusy      = errors.New("concordat: this replica is stopping")
 )
 
-// A Holder has the holds of one service in this process. It is safe for concurrent use.
+// A Holder tracks one service's holds in this process. It is safe for concurrent use.
 type Holder struct {
-	ID string // random, so that neither a replica nor another service of the same name takes this one's tickets for its own
+	ID string // random, to distinguish this holder from replicas and from services with the same name
 
 	name       string // may be empty
 	maxHolds   int    // negative for the default
@@ -28,12 +28,12 @@ type Holder struct {
 
 	mu       sync.Mutex
 	holds    map[*Hold]bool
-	bySteps  map[string]*Hold // also by the steps that were undone
+	bySteps  map[string]*Hold // keyed by step id, including steps that were rolled back
 	draining bool
 }
 
-// NewHolder takes the options of a service. maxHolds is nil for the default. rolledBack gets the callbacks of steps that
-// are undone, and must not wait for them.
+// NewHolder returns a service's Holder. A nil maxHolds selects the default. rolledBack receives the callbacks of steps
+// that are rolled back, and must not block on them.
 func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks []Callback)) (*Holder, error) {
 	if name != "" && !wire.ValidServiceName(name) {
 		return nil, fmt.Errorf("concordat: ServiceConfig.Name must be 1 to 64 of [A-Za-z0-9._-], got %q", name)
@@ -64,18 +64,19 @@ func (h *Holder) find(run wire.Run) *Hold {
 
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// Other services see the ticket too. It must not let another transaction read or commit this one's work.
+	// Check the run too. Other services see the ticket, and must not use it to read or commit this run's work from
+	// another transaction.
 	if found := h.bySteps[ticket.Step]; found != nil && found.run == run.Name() {
 		return found
 	}
 	return nil
 }
 
-// Admission says how a service treats a request.
+// Admission describes how a service must handle a request with respect to holds.
 type Admission struct {
-	Holding          bool         // the request needs a hold, which Enter gives it, and its calls ask other services to hold
-	Tickets          wire.Tickets // for those calls
-	SecondCallAdvice string       // if it was asked to hold and does not; otherwise empty
+	Holding          bool         // the request must Enter a hold, and its calls ask other services for holds
+	Tickets          wire.Tickets // the tickets to send with those calls
+	SecondCallAdvice string       // explains why a requested hold is not used; otherwise empty
 }
 
 // Admit decides whether a request needs a hold. After a failure, the handler must not run.
@@ -84,14 +85,14 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	tickets := run.Tickets.With(wire.Ticket{Name: h.name, State: wire.Busy})
 
 	switch {
-	case run.End != "": // it needs the hold of its ticket
+	case run.End != "": // ending a hold always requires entering it
 	case !run.Hold:
 		return Admission{}, nil
 	case h.maxHolds == 0:
 		return Admission{SecondCallAdvice: wire.AdviceMaxHolds}, nil
 	case h.name == "":
 		return Admission{}, wire.RollbackOnly("this service cannot hold, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
-	case ticket.State == wire.Busy: // the hold is waiting for this request, which must not wait for the hold
+	case ticket.State == wire.Busy: // a call back into this service; waiting for the hold would deadlock
 		return Admission{SecondCallAdvice: wire.AdviceCallBack}, nil
 	case len(tickets) > maxTickets:
 		return Admission{}, tooManyTickets()
@@ -99,8 +100,8 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	return Admission{Holding: true, Tickets: tickets}, nil
 }
 
-// Enter gives a request its hold, with the turn. cancel ends the request if the hold ends first.
-// After an error the handler must not run, but the request must still leave a hold that is not nil.
+// Enter finds or begins the request's hold and locks it. If the hold ends during the request, cancel is called. After
+// an error, the handler must not run, but the request must still call Leave if the returned hold is not nil.
 func (h *Holder) Enter(run wire.Run, scope *branch.Scope, cancel func()) (*Hold, error) {
 	ticket, hasTicket := run.Tickets.Find(h.name)
 	if !hasTicket && run.End == "" {
@@ -152,8 +153,8 @@ func (h *Holder) forget(ended *Hold) {
 	maps.DeleteFunc(h.bySteps, func(_ string, other *Hold) bool { return other == ended })
 }
 
-// Drop rolls back the hold of a request with end=drop. The response has the protected reads that have ended with it.
-// Those of a hold that has ended earlier are unknown, which is a conflict.
+// Drop handles an end=drop request by rolling back the hold. The response lists the hold's protected reads. If the hold
+// had already ended, those reads are unknown, and the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
 	if found == nil || found.ctx.Err() != nil {
@@ -174,7 +175,7 @@ func (h *Holder) Drop(run wire.Run) wire.Response {
 	return response
 }
 
-// Drain begins no more holds, and waits for the present ones. If ctx ends first, it rolls them back.
+// Drain refuses new holds and waits for the open ones to end. If ctx ends first, it rolls them back.
 func (h *Holder) Drain(ctx context.Context) (err error) {
 	h.mu.Lock()
 	h.draining = true

@@ -9,9 +9,9 @@ import (
 )
 
 const (
-	maxSteps        = 256 // of one hold
-	maxTickets      = 32  // of one run
-	defaultMaxHolds = 8   // for a pool without a limit
+	maxSteps        = 256 // calls per hold
+	maxTickets      = 32  // holding services per run
+	defaultMaxHolds = 8   // held branches in a pool of unlimited size
 )
 
 func tooManyTickets() *wire.Failure {
@@ -22,8 +22,8 @@ func tooManySteps() *wire.Failure {
 	return wire.RollbackOnly(fmt.Sprintf("a transaction can call one service at most %d times; do more in each call", maxSteps), nil)
 }
 
-// takePlace waits until the pool may have one more held branch. limit is negative for the default, which leaves some
-// connections to ordinary requests.
+// takePlace waits for a free slot under the pool's limit on held branches. A negative limit selects the default, which
+// reserves a quarter of the connections for ordinary requests.
 func takePlace(ctx context.Context, p *branch.Pool, limit int) (free func(), err error) {
 	if limit < 0 {
 		limit = defaultMaxHolds

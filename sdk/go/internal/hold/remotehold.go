@@ -1,7 +1,7 @@
 package hold
 
-// This is the sender's side of held branches. The request whose call has begun a hold also ends it, because only that
-// request knows an address of the service.
+// This file implements the calling side of holds. The request whose call began a hold must also end it, because only
+// that request knows the service's address.
 
 import (
 	"context"
@@ -15,12 +15,12 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-const dropTimeout = time.Second // after which a hold is left to the agents
+const dropTimeout = time.Second // how long to try dropping a hold before leaving it to the agents
 
 // A Remote is a hold that a call has begun in another service.
 type Remote struct {
 	begunBy *Sender
-	ticket  wire.Ticket // its first
+	ticket  wire.Ticket // the hold's first ticket
 	send    wire.SendFunc
 	header  http.Header
 }
@@ -29,8 +29,8 @@ type Remote struct {
 // that ends a hold: a gateway might wait for the body, or answer from its cache.
 var callOnly = regexp.MustCompile(`(?i)^(content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*)$`)
 
-// NewRemote remembers how to reach the service that has answered a call with its first ticket. ctx and headers are those of
-// the call, and send sends OPTIONS to its URL.
+// NewRemote records how to reach a service that has just returned its first ticket. Pass the call's context and
+// headers, and a function that sends OPTIONS to the call's URL.
 func NewRemote(ctx context.Context, from *Sender, ticket wire.Ticket, headers http.Header, send wire.SendFunc) *Remote {
 	h := &Remote{begunBy: from, ticket: ticket, header: headers.Clone()}
 	maps.DeleteFunc(h.header, func(name string, _ []string) bool { return callOnly.MatchString(name) })
@@ -42,10 +42,10 @@ func NewRemote(ctx context.Context, from *Sender, ticket wire.Ticket, headers ht
 	return h
 }
 
-// Name returns that of the service.
+// Name returns the service's name.
 func (h *Remote) Name() string { return h.ticket.Name }
 
-// Prepare asks the service to prepare the work of its ticket. The results are those of Exchange.Run.
+// Prepare asks the service to prepare the work up to its ticket. See Exchange.Run for the results.
 func (h *Remote) Prepare(from *Sender, tickets wire.Tickets) (wire.Reply, wire.Response, error) {
 	return h.ending(from, tickets, wire.Prepare).Run(from.Ctx)
 }
@@ -54,8 +54,8 @@ func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange
 	return Exchange{From: from, Send: h.send, Method: http.MethodOptions, Header: h.header, Repeatable: true, Tickets: tickets, end: end}
 }
 
-// DropAll asks services to roll back their holds. It waits for the longer of patience and dropTimeout, and the agents
-// end what it cannot reach. The request that has begun a hold learns of its protected reads.
+// DropAll asks services to roll back their holds, waiting for patience or dropTimeout, whichever is longer. Unreachable
+// holds are left to the agents. Each hold's protected reads are recorded in the request that began it.
 func DropAll(holds []*Remote, patience time.Duration) {
 	var group sync.WaitGroup
 	for _, h := range holds {

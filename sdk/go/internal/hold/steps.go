@@ -14,7 +14,7 @@ func (h *Hold) indexOf(id string) int {
 	return slices.IndexFunc(h.steps, func(s step) bool { return s.id == id })
 }
 
-// resume lets a request continue from the end of a step. It then has the turn.
+// resume locks the hold for a request, and rolls back to the end of the step with the given id.
 func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 	if !h.takeTurn(scope.Ctx) {
 		if err := scope.Ctx.Err(); err != nil {
@@ -23,7 +23,7 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 		return scope.Failures.Fail(hasEnded())
 	}
 
-	// The sender has not seen the later steps succeed, so they must leave nothing.
+	// The sender never saw the later steps succeed, so their work must not commit.
 	i := h.indexOf(id)
 	if i < 0 || h.ctx.Err() != nil || !h.rewind(i+1) {
 		h.endTurn()
@@ -33,9 +33,9 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 	return nil
 }
 
-// AddStep records the request as a step, after EndCall. remaining is the request's time, which limits a new hold.
+// AddStep records the request as a step. Call it after EndCall. For the first step, remaining sets the hold's timeout.
 //
-// It returns the step's ticket, and a function that undoes the step if that ticket is never sent. It returns neither if
+// It returns the step's ticket, and a function that undoes the step in case the ticket is never sent. Both are nil if
 // there is nothing to hold.
 func (h *Hold) AddStep(work Work, remaining time.Duration) (_ wire.Tickets, withdraw func()) {
 	if len(h.steps)+len(h.branches)+len(work.Remotes) == 0 {
@@ -50,14 +50,13 @@ func (h *Hold) AddStep(work Work, remaining time.Duration) (_ wire.Tickets, with
 	return wire.Tickets{ticket}, func() { h.withdraw(ticket.Step) }
 }
 
-// UndoCall rolls back what the request has done. If a branch cannot do that, it undoes everything, and returns false.
+// UndoCall rolls back the current request's work. If that fails, it rolls back the whole hold and returns false.
 func (h *Hold) UndoCall() bool { return h.rewind(len(h.steps)) }
 
 // UndoAll rolls back the work of all calls.
 func (h *Hold) UndoAll() { h.rewind(0) }
 
-// TakeOver gives the work of all steps to the request with end=prepare, as if that had done it. done is the ticket for
-// its response.
+// TakeOver transfers the work of all steps to the end=prepare request. done is the ticket for that request's response.
 func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
 	for _, b := range h.branches {
 		b.joinCalls(scope)
@@ -69,14 +68,14 @@ func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work 
 	return branches, work, wire.Ticket{Name: h.holder.name, State: wire.Done}
 }
 
-// rewind undoes all work after the first n steps. If a branch cannot do that, it undoes everything, and returns false.
+// rewind rolls back everything after the first n steps. If that fails, it rolls back the whole hold and returns false.
 func (h *Hold) rewind(n int) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), branch.StepTimeout)
 	defer cancel()
 
 	for _, b := range h.branches {
 		if b.rewind(ctx, n) != nil {
-			h.rewind(0) // cannot fail, because it may close connections
+			h.rewind(0) // cannot fail, because it closes any connection that does not roll back
 			return false
 		}
 	}

@@ -7,16 +7,16 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Remotes is what one request knows about the holds of other services: their tickets, and which of them it must end.
-// It is safe for concurrent use, and the zero value is empty.
+// Remotes is a request's view of the holds in other services: their tickets, and the holds that this request must end.
+// It is safe for concurrent use, and the zero value is ready to use.
 type Remotes struct {
 	mu       sync.Mutex
 	known    wire.Tickets
-	returned wire.Tickets // those that its calls have returned, and that its response passes on
+	returned wire.Tickets // tickets from this request's calls, to forward in its response
 	toEnd    []*Remote
 }
 
-// Inherit sets the tickets that have come with the request.
+// Inherit sets the tickets that arrived with the request.
 func (r *Remotes) Inherit(tickets wire.Tickets) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -44,7 +44,7 @@ func (r *Remotes) SetReturned(tickets ...wire.Ticket) {
 	r.returned = tickets
 }
 
-// AddTickets records the tickets of a response, and returns the failure that this causes, or nil.
+// AddTickets records the tickets from a response. It returns a failure if the run now has too many holds.
 func (r *Remotes) AddTickets(tickets wire.Tickets) *wire.Failure {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -56,14 +56,14 @@ func (r *Remotes) AddTickets(tickets wire.Tickets) *wire.Failure {
 	return nil
 }
 
-// Add gives the request the duty to end these holds.
+// Add makes the request responsible for ending these holds.
 func (r *Remotes) Add(holds ...*Remote) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.toEnd = append(r.toEnd, holds...)
 }
 
-// Take passes that duty on.
+// Take removes and returns the holds that the request must end.
 func (r *Remotes) Take() []*Remote {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -73,8 +73,8 @@ func (r *Remotes) Take() []*Remote {
 	return holds
 }
 
-// CheckDone is for a caller that has prepared its holds. The application has seen the work of each ticket succeed, so
-// committing without one would split the transaction.
+// CheckDone verifies, in the caller, that every hold has been prepared. The application saw the work behind each ticket
+// succeed, so committing without one would break atomicity.
 func (r *Remotes) CheckDone() *wire.Failure {
 	for _, t := range r.Known() {
 		if t.State != wire.Done {
@@ -85,8 +85,8 @@ func (r *Remotes) CheckDone() *wire.Failure {
 	return nil
 }
 
-// ExpectsTickets reports whether an ordinary call may return these tickets. Any others stand for work that this request
-// would never prepare.
+// ExpectsTickets reports whether an ordinary call may return these tickets. Unexpected tickets represent work that this
+// request would never prepare.
 func (s *Sender) ExpectsTickets(returned, sent wire.Tickets) bool {
 	return !slices.ContainsFunc(returned, func(t wire.Ticket) bool {
 		before, _ := sent.Find(t.Name)

@@ -1,19 +1,20 @@
 package localtx
 
-// An application releases a session lock of PostgreSQL when it believes that its work has committed. In a branch that is
-// too early, so the routine keep_locks takes the lock once more, and the prepare turns it into a transaction lock.
+// An application releases a PostgreSQL session lock once it believes that its work has committed. In a branch, that is
+// too early: the next lock holder would not see the work yet. The keep_locks routine therefore acquires the lock a
+// second time, and the prepare converts it to a transaction-level lock.
 
-// advisoryLocks tracks the session locks of a branch, over all its calls.
+// advisoryLocks tracks a branch's session locks across all its calls.
 type advisoryLocks struct {
 	kept    string // the last result of keep_locks
-	changed bool   // a statement may have taken or released one since then
+	changed bool   // whether a statement may have taken or released a lock since then
 }
 
-// keepLocks precedes a statement. It asks the database before and after each one that takes or releases a lock.
+// keepLocks runs before every statement. It calls keep_locks if this statement or the previous one changes locks.
 func (s *Statement) keepLocks(from *Handle) error {
 	b, locks := s.branch, &s.branch.locks
 	if s.traits.AdvisoryLock {
-		// A session gets a lock that it has already, so this connection would not wait for the other.
+		// Session locks are reentrant, so two connections that share the branch's session would not block each other.
 		if b.locker != nil && b.locker != from && !b.locker.released.Load() {
 			return b.scope.Failures.Fail(Overlap("both take session locks, which would not exclude each other"))
 		}
@@ -31,9 +32,9 @@ func (s *Statement) keepLocks(from *Handle) error {
 	return b.LoseAfter(err)
 }
 
-// transferLocks returns the SQL that leaves the kept locks to the transaction, just before it is prepared.
+// transferLocks returns the SQL that moves the kept locks to the transaction, just before it is prepared.
 func (b *Branch) transferLocks() []string {
-	// Even if none is kept yet, the last statement may have taken one.
+	// Transfer even if nothing is kept yet, because the last statement may have taken a lock.
 	if !b.SentSessionLock || b.Dialect.Locks == nil {
 		return nil
 	}

@@ -1,8 +1,21 @@
-// Package localtx imitates the application's own transactions inside a branch, which must not commit before the run does.
+// Package localtx emulates the application's own (local) transactions inside a branch.
 //
-// Each local transaction is a [Tx]: a savepoint in the [Branch]. A statement outside one is a transaction of its own.
-// All of them share one connection, so this package keeps their statements, settings, snapshots and locks apart, and fails
-// the run where it cannot. It asks the branch's dialect what the database can do, and knows its request only as a [Scope].
+// Existing handlers commit and roll back their own transactions, but nothing may really commit until the cluster has
+// decided. All of a request's work on one pool therefore shares a [Branch], and each local transaction becomes a
+// savepoint in it, represented by a [Tx]. A statement outside a local transaction gets an implicit Tx.
+//
+// For example, a handler on PostgreSQL saves an order and then tries to redeem a coupon:
+//
+//  1. It calls BeginTx and inserts the order. The database receives SAVEPOINT and INSERT.
+//  2. It calls Commit, which becomes RELEASE SAVEPOINT. The rest of the request can see the order, but other
+//     transactions cannot.
+//  3. It updates the coupon in a second transaction, gets a constraint violation, and calls Rollback. This becomes
+//     ROLLBACK TO SAVEPOINT, which leaves the order intact.
+//  4. The handler returns. The branch is prepared, and the order commits if the whole run does.
+//
+// Unlike separate transactions, savepoints share their connection, locks, snapshot and settings. Where this package
+// cannot hide the difference, it fails the run. It sees the request only through a [Scope], whose [Turns] provides the
+// request lock that serializes statements. See docs/design/libraries/localtx.md for the specification.
 package localtx
 
 import (
@@ -15,67 +28,68 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A Scope is all that local transactions know about their request.
+// A Scope is the information about a request that its local transactions need.
 type Scope struct {
 	*branch.Scope
 	Turns   *Turns
 	Effects Effects
 
-	// Isolation returns the level of the route or the transaction's function, or "".
+	// Isolation returns the level declared by the route or transaction function, or "".
 	Isolation func() string
-	// Branch returns the request's branch in a pool with an idle connection. If there is none, it begins one with at least
-	// the given isolation level. It is called in turn.
+	// Branch returns the request's branch in p, ready for the next statement. If there is none, it begins one with at
+	// least the given isolation level. It is called with the request lock held.
 	Branch func(ctx context.Context, p *branch.Pool, isolation string) (*Branch, error)
 
-	// ManySubtransactions is set when so many local transactions have written in one branch that other sessions suffer.
+	// ManySubtransactions is set when a branch has created enough subtransactions to slow down other sessions.
 	ManySubtransactions atomic.Bool
 	// WriteStatements counts the statements that have looked like writes.
 	WriteStatements atomic.Int64
 }
 
-// Effects is the list of a request's work that the rollback to a savepoint does not undo, such as calls and callbacks.
+// Effects lists the work of a request that rolling back to a savepoint cannot undo, such as calls and callbacks.
 type Effects interface {
 	Count() int
-	// RollBack marks those from an index on as inside a transaction that has rolled back, and that a goroutine had begun.
+	// RollBack marks the effects from the given index onward as belonging to a local transaction that rolled back.
+	// goroutine identifies the goroutine that began that transaction.
 	RollBack(from int, goroutine string)
 }
 
-// Branch is a branch with the local transactions that share it. The turn of its request guards it.
-// Between the requests of a hold, the turn of that hold does.
+// Branch is a branch together with the local transactions that share it. It is guarded by its request's lock or,
+// between the calls of a hold, by the hold's lock.
 type Branch struct {
 	*branch.Branch
 	scope *Scope
 
 	savepoint   savepointState
-	deferred    []string // what must follow the release of that savepoint, to end the settings of its transaction or call
+	deferred    []string // SQL that cleans up settings, to send after txSavepoint is released
 	session     sessionState
 	locks       advisoryLocks
 	shared      sharedReads
 	history     writeHistory
-	writers     int // the local transactions that have sent a write
-	firstReader *Tx // whose statement may have fixed the snapshot, or nil
+	writers     int // the number of local transactions that have sent a write
+	firstReader *Tx // the transaction that may have established the snapshot, or nil
 
-	// LostLocks says that an earlier call has returned rows that its caller believes to be locked, and that nothing protects.
+	// LostLocks reports whether a rollback in an earlier call released row locks on which the caller still relies.
 	LostLocks bool
 
 	callState
 }
 
-// callState is what a branch knows about the statements of its present request.
+// callState is the part of a branch's state that is reset for each request in a hold.
 type callState struct {
 	statementFailed bool
-	ownWait         bool // the application has set a lock timeout
-	releasedLocks   bool // by the rollback of a local transaction that had only read with locks
+	ownWait         bool // the application set its own lock timeout
+	releasedLocks   bool // a transaction that only locked rows was rolled back
 
-	open    []*Tx      // the local transactions that the application has begun and not ended
-	current *Tx        // the local transaction that has the savepoint, or nil
-	last    *Statement // until it is completed
-	locker  *Handle    // the last that has taken a session lock, or nil
+	open    []*Tx      // the application's open local transactions
+	current *Tx        // the transaction that owns txSavepoint, or nil
+	last    *Statement // the latest statement, until CompleteStatement is called
+	locker  *Handle    // the connection that last took a session lock, or nil
 
-	unseen []*Statement // that have failed; the application must receive their errors before the request ends
+	unseen []*Statement // failed statements whose errors the application must read before the request ends
 }
 
-// BeginBranch is like branch.Begin, and chooses the savepoints itself.
+// BeginBranch is like branch.Begin, but also sets the initial savepoints.
 func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options branch.Options) (_ *Branch, err error) {
 	b := &Branch{scope: scope}
 	options.Savepoints = func(d *branch.Dialect) (statements []string) {
@@ -91,7 +105,7 @@ func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options bran
 	return b, nil
 }
 
-// MakeIdle frees the connection for another statement, and returns why the branch can take none, or nil.
+// MakeIdle frees the connection for the next statement. It returns an error if the branch cannot accept one.
 func (b *Branch) MakeIdle() error {
 	b.CompleteStatement()
 	if b.Lost != nil {
@@ -100,8 +114,8 @@ func (b *Branch) MakeIdle() error {
 	return b.scope.Turns.interruption()
 }
 
-// EndWork completes the last statement, and rolls back the transactions that the application has left open. If one of
-// them has written, the request fails: its work must not be lost without notice. So it does after an unseen error.
+// EndWork completes the last statement, and rolls back any transactions that the application left open. To avoid losing
+// work silently, it fails the request if one of them wrote, or if the application never saw a statement's error.
 func (b *Branch) EndWork() {
 	if !b.IsRunning() || b.scope.Ctx.Err() != nil {
 		return
@@ -121,12 +135,12 @@ func (b *Branch) EndWork() {
 				"commit it or roll it back before the handler or the transaction function returns", nil))
 			return
 		}
-		_ = tx.rollback() // an error loses the branch
+		_ = tx.rollback() // an error is recorded in b.Lost
 	}
 }
 
-// MayHaveWritten reports whether the present request may have written. It asks the database before it says no.
-// An error loses the branch.
+// MayHaveWritten reports whether the current request may have written. It returns false only after checking with the
+// database. An error marks the branch as lost.
 func (b *Branch) MayHaveWritten() (_ bool, err error) {
 	b.Writes.Wrote = b.Writes.Wrote || b.statementFailed
 	if !b.Writes.Wrote {
@@ -135,33 +149,34 @@ func (b *Branch) MayHaveWritten() (_ bool, err error) {
 	return b.Writes.Wrote, err
 }
 
-// Prepare prepares the branch, or ends it if it only read. EndWork must precede it.
+// Prepare prepares the branch, or simply ends it if it has nothing to commit. Call EndWork first.
 func (b *Branch) Prepare(ctx context.Context) error { return b.Branch.Prepare(ctx, b.close()) }
 
-// CommitOnePhase takes the place of Prepare in the only branch of a run.
+// CommitOnePhase commits a run's only branch directly, instead of preparing it.
 func (b *Branch) CommitOnePhase(ctx context.Context) error {
 	return b.Branch.CommitOnePhase(ctx, b.close())
 }
 
-// close returns the SQL that ends the work of the local transactions, and keeps their session's state from the pool.
+// close returns the cleanup SQL to send before the prepare. It also discards the connection if its session state could
+// leak into the pool.
 func (b *Branch) close() []string {
-	// The end of a call has only hidden its settings until the prepare. The pool's next user must not inherit any.
+	// Settings restored between calls stay restored only until the prepare, so any change in a hold could leak.
 	if b.session.resetIsPending() || b.IsHeld() && b.session.changed() {
 		b.Discard()
 	}
 
-	// The prepare must not run in the savepoint of the last local transaction, which may have made itself read-only.
+	// Release the last local transaction's savepoint before preparing, because it may be read-only.
 	return slices.Concat(b.releaseTxSavepoint(), b.transferLocks())
 }
 
-// Rollback ends a running branch.
+// Rollback rolls back the branch if it is still running.
 func (b *Branch) Rollback(ctx context.Context) {
 	if !b.IsRunning() {
 		return
 	}
 	b.CloseRows()
 
-	// The application's reset of a setting may have been refused or undone. The pool's next user must not inherit it.
+	// The application's reset of a setting may have been refused or rolled back, so do not reuse the connection.
 	if b.session.changed() {
 		b.Discard()
 	}

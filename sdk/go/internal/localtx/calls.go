@@ -1,7 +1,7 @@
 package localtx
 
-// A held branch serves several calls, one after the other. They share its data and its locks, and nothing else: the next
-// call may be for another tenant.
+// A held branch serves several calls in sequence. They share its data and locks, but must not share session state,
+// because the next call may be for another tenant. Each call starts with a savepoint so that it can be rolled back.
 
 import (
 	"context"
@@ -13,14 +13,14 @@ import (
 
 func callSavepoint(depth int) string { return "SAVEPOINT concordat_call_" + strconv.Itoa(depth) }
 
-// PassTo gives a held branch to a request, and forgets the statements of the one before.
+// PassTo assigns a held branch to a request, and clears the previous request's state.
 func (b *Branch) PassTo(scope *Scope) {
 	b.Branch.PassTo(scope.Scope)
 	b.scope, b.callState = scope, callState{}
 	b.session.changedBy, b.session.unknownSetter = nil, nil
 }
 
-// CheckRestored fails the run if a further call would inherit the session of an earlier one.
+// CheckRestored fails the run if the next call would inherit an earlier call's session state.
 func (b *Branch) CheckRestored() error {
 	if b.session.unrestorable {
 		return b.scope.Failures.Fail(wire.RollbackOnly("an earlier call has changed the database session in a way that the library cannot restore, "+
@@ -31,7 +31,7 @@ func (b *Branch) CheckRestored() error {
 	return nil
 }
 
-// BeginCall sets the savepoint of a further call, which stays open. Depth must count that call already.
+// BeginCall sets the savepoint that marks the start of a later call. Depth must already include that call.
 func (b *Branch) BeginCall() error {
 	statements := append(b.releaseTxSavepoint(), callSavepoint(b.Depth))
 	if b.Send(append(statements, b.presetTxSavepoint(b.Dialect)...)...) != nil {
@@ -40,10 +40,10 @@ func (b *Branch) BeginCall() error {
 	return b.InheritIsolation(b.scope.Isolation())
 }
 
-// EndCall restores the settings with which the branch began, such as a tenant or a role. It reports whether the call has
-// returned rows that its caller believes to be locked, although nothing protects them.
+// EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
+// locks on which its caller may still rely.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	if b.Writes.Wrote { // perhaps through a view, which must not be blamed on the shared reads of a later call
+	if b.Writes.Wrote { // a hidden write in this call must not be attributed to a later call's shared reads
 		b.history = max(b.history, mayHaveWritten)
 	}
 	if b.TracksSettings {
@@ -64,13 +64,12 @@ func (b *Branch) EndCall() (lostLocks bool, _ error) {
 	return branch.Strictest(level, "READ COMMITTED") == "READ COMMITTED", nil
 }
 
-// RollbackCall undoes all work since the savepoint of the present call, also that of local transactions that are still open.
-// The branch keeps its snapshot.
+// RollbackCall rolls back the current call, including its open local transactions. The branch keeps its snapshot.
 func (b *Branch) RollbackCall(ctx context.Context) error { return b.rollbackToCall(ctx, b.Depth) }
 
-// RewindCalls undoes the call at a depth and all later ones. Its savepoint stays only if keepSavepoint is set.
+// RewindCalls rolls back the call at depth and all later calls. It releases the savepoint unless keepSavepoint is set.
 func (b *Branch) RewindCalls(ctx context.Context, depth int, keepSavepoint bool) error {
-	then := b.RestoreVariables() // a call that has panicked or was cancelled has not done that
+	then := b.RestoreVariables() // a call that panicked or was cancelled has not restored them
 	if !keepSavepoint {
 		then = append(then, "RELEASE "+callSavepoint(depth))
 	}
@@ -81,15 +80,16 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	b.CloseRows()
 	b.PassTo(b.scope)
 	b.savepoint, b.deferred, b.shared = absent, nil, sharedReads{}
-	b.history = max(b.history, mayHaveWritten) // the database also remembers a view's write that is rolled back
+	b.history = max(b.history, mayHaveWritten) // the database still counts a hidden write after its rollback
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false
 	}
 	return b.Exec(ctx, append([]string{"ROLLBACK TO " + callSavepoint(depth)}, then...)...)
 }
 
-// checkReleasedLocks refuses a write that may rely on the row locks of an earlier call, if the database has released them.
-// It does that when a local transaction rolls back, which is a common way to end one that has only read.
+// checkReleasedLocks rejects a write that may rely on row locks that an earlier call has lost. For example, a handler
+// runs SELECT FOR UPDATE and ends its local transaction with a deferred Rollback. PostgreSQL releases the lock, so a
+// write in the next call could lose an update.
 func (s *Statement) checkReleasedLocks() error {
 	b := s.branch
 	if !b.Dialect.RollbackReleasesLocks || !b.IsHeld() || !s.traits.Write {
@@ -107,7 +107,7 @@ func (s *Statement) checkReleasedLocks() error {
 	return nil
 }
 
-// CheckHiddenWrite applies the same rule at the end of a call, to the writes of stored functions.
+// CheckHiddenWrite applies the rule of checkReleasedLocks at the end of a call, to catch writes by stored functions.
 func (b *Branch) CheckHiddenWrite() error {
 	if !b.LostLocks {
 		return nil

@@ -1,14 +1,15 @@
 package localtx
 
-// When the context of BeginTx ends, database/sql rolls the transaction back in a goroutine of its own. To the application it
-// has ended already. So the request's further work waits for that rollback, or it would seem to overlap with the transaction.
+// When the context passed to BeginTx is cancelled, database/sql rolls the transaction back on a background goroutine.
+// The application already considers the transaction over. Further work in the request must wait for that rollback, or
+// it would appear to overlap with the transaction.
 
 import "context"
 
-// RollsBackAfter declares that the driver will call End by itself when ctx ends. Call it before the first statement.
+// RollsBackAfter declares that End will be called automatically when ctx is done. Call it before the first statement.
 func (tx *Tx) RollsBackAfter(ctx context.Context) {
 	turns := tx.scope.Turns
-	if ctx.Done() == nil || ctx.Done() == turns.ctx.Done() { // it cannot end before the request does
+	if ctx.Done() == nil || ctx.Done() == turns.ctx.Done() { // ctx cannot end before the request does
 		return
 	}
 
@@ -18,15 +19,15 @@ func (tx *Tx) RollsBackAfter(ctx context.Context) {
 
 func (tx *Tx) isCancelled() bool { return tx != nil && tx.ctx != nil && tx.ctx.Err() != nil }
 
-// endReturns wakes those who wait for the rollback of the transaction.
+// endReturns wakes the goroutines that are waiting for this transaction in AwaitCancelled.
 func (tx *Tx) endReturns() {
 	if returned, ok := tx.scope.Turns.cancellable.LoadAndDelete(tx); ok {
 		close(returned.(chan struct{}))
 	}
 }
 
-// AwaitCancelled waits for the rollback of the transactions whose context has ended. It must not be called in turn, nor for a
-// statement of such a transaction, which database/sql lets finish first.
+// AwaitCancelled waits until all cancelled transactions have rolled back. To avoid deadlock, do not call it with the
+// request lock held, or for a cancelled transaction's own statement, which database/sql waits for before rolling back.
 func (t *Turns) AwaitCancelled() {
 	for tx, returned := range t.cancellable.Range {
 		if !tx.(*Tx).isCancelled() {

@@ -5,10 +5,10 @@ import (
 	"runtime"
 )
 
-// GoroutineID identifies the calling goroutine, as other languages identify a thread. Go gives that number only in the
-// first line of a stack trace; no frame is read. It never decides to which transaction a statement belongs.
+// GoroutineID identifies the calling goroutine, like a thread id in other languages. Go exposes the id only in the
+// first line of a stack trace. The library never uses it to decide which transaction a statement belongs to.
 func GoroutineID() string {
-	var buffer [40]byte // for "goroutine 123 [running]:"
+	var buffer [40]byte // enough for "goroutine 123 [running]:"
 	id, _, _ := bytes.Cut(buffer[:runtime.Stack(buffer[:], false)], []byte(" ["))
 	return string(id)
 }

@@ -1,12 +1,14 @@
 package localtx
 
-// Local transactions that overlap share the branch's connection. They do not lock each other out, and the rollback of
-// one would undo the other. So only one of them, the current one, has savepoints. When another sends a statement:
+// Local transactions that are open at the same time share the branch's connection. They do not block each other, and
+// rolling back one would undo the other. Only one of them, the current transaction, therefore has savepoints.
 //
-//   - If the current one has not written, it is suspended. It has nothing to roll back, so it needs no savepoint.
-//   - If it has, and the same goroutine has begun it, it cannot end first. A read runs beside it, and a write fails the run.
-//   - Otherwise the statement waits for it, as for a lock. After the lock timeout, a read runs beside it, and a write has
-//     a conflict.
+// Suppose that A is current, and B sends a statement:
+//
+//   - If A has not written, it has nothing to roll back. It is suspended, and B becomes current.
+//   - If A has written and began on this goroutine, waiting would deadlock. A read runs "beside" A, meaning inside A's
+//     savepoint, where it sees A's writes. A write fails the run.
+//   - Otherwise, B waits for A to end. After the lock timeout, a read runs beside A, and a write fails with a conflict.
 
 import (
 	"context"
@@ -17,16 +19,16 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// besideSavepoint is the start of a read beside a writer.
+// besideSavepoint marks the start of a read that runs inside another transaction's savepoint.
 const besideSavepoint = "concordat_read"
 
-// Overlap returns the failure for local transactions that one connection cannot keep apart.
+// Overlap returns the failure for local transactions that cannot be isolated on one connection.
 func Overlap(what string) *wire.Failure {
 	return wire.RollbackOnly("local transactions of one request overlap: "+what+
 		". They share one connection, so run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
 }
 
-// hasWritten reports whether the transaction has anything to roll back. Only the database can say no.
+// hasWritten reports whether the transaction has anything to roll back, asking the database if no write is known.
 func (tx *Tx) hasWritten() (bool, error) {
 	b := tx.branch
 	if b.current != tx {
@@ -52,8 +54,8 @@ func (tx *Tx) otherWriter() (*Tx, error) {
 	return current, nil
 }
 
-// awaitWriter waits while another transaction has written and is open. If the statement must go on although that writer
-// has not ended, it returns the writer.
+// awaitWriter waits for any other open transaction that has written. If waiting is impossible or has timed out, it
+// returns that writer, and the statement must run beside it.
 func (s *Statement) awaitWriter() (*Tx, error) {
 	b := s.branch
 	for {
@@ -67,7 +69,7 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 
 		writer.await(s.Ctx, b.scope.ConnectionTimeout())
 
-		// If the statement's request has ended meanwhile, a held branch may belong to the next one. So do not touch it yet.
+		// Check before touching the branch. If the request ended while we waited, the hold's next call may own it now.
 		if err := s.tx.scope.Turns.MayContinue(s.Ctx); err != nil {
 			return nil, err
 		}
@@ -86,7 +88,7 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 
 func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
 
-// await gives up the turn until the transaction ends, or for d.
+// await releases the request lock, waits up to d for the transaction to end, and reacquires the lock.
 func (tx *Tx) await(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -101,7 +103,8 @@ func (tx *Tx) await(ctx context.Context, d time.Duration) {
 	tx.scope.Turns.turn <- struct{}{}
 }
 
-// becomeCurrent suspends the current transaction, which has not written. It returns the SQL that starts or continues tx.
+// becomeCurrent suspends the current transaction, which must not have written, and returns the SQL to start or resume
+// tx.
 func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	b := tx.branch
 	if b.current != nil {
@@ -112,7 +115,7 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	b.current = tx
 
 	switch {
-	case !b.Dialect.ErrorAborts && tx.implicit: // a failed statement undoes only itself
+	case !b.Dialect.ErrorAborts && tx.implicit: // no savepoint is needed, since an error undoes only the statement
 	case !b.Dialect.NestsSavepoints:
 		statements = []string{"SAVEPOINT " + txSavepoint}
 	case b.savepoint != unused:
@@ -131,7 +134,8 @@ func (tx *Tx) suspend() error {
 	return tx.suspendSettings()
 }
 
-// resumeSavepoints sets the application's savepoints again. It has not written, so they all mark the same data.
+// resumeSavepoints recreates the application's savepoints. The transaction has not written, so their position is
+// unchanged.
 func (tx *Tx) resumeSavepoints() (statements []string) {
 	for _, s := range tx.nested {
 		statements = append(statements, "SAVEPOINT "+s.name)
@@ -139,8 +143,8 @@ func (tx *Tx) resumeSavepoints() (statements []string) {
 	return statements
 }
 
-// readsBesideInSavepoint reports whether a read-only savepoint keeps a read beside a writer from writing. Otherwise the
-// library asks afterwards whether it has.
+// readsBesideInSavepoint reports whether a read beside a writer runs in a read-only savepoint. If the database does not
+// support that, the library checks for writes afterwards.
 func (b *Branch) readsBesideInSavepoint() bool { return b.Dialect.SetReadOnly != "" }
 
 // beginBeside returns the SQL that lets a statement read while writer stays the current transaction.
@@ -159,13 +163,13 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 
 	if b.readsBesideInSavepoint() {
 		statements := []string{"SAVEPOINT " + besideSavepoint}
-		if b.TracksSettings { // the reader must not have the writer's tenant or role
+		if b.TracksSettings { // the reader must not inherit the writer's tenant or role
 			statements = append(statements, b.Dialect.Settings.Suspend())
 		}
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
 
-	// Where savepoints do not nest, one of the reader would replace the writer's of the same name.
+	// In this database, the reader's savepoint would replace a writer's savepoint with the same name.
 	var statements []string
 	for _, own := range s.traits.Savepoints {
 		if lastNamed(writer.nested, own.Name) >= 0 {
@@ -180,7 +184,7 @@ func hiddenWrite() *wire.Failure {
 	return Overlap("one has written and is still open, and a query of another writes too")
 }
 
-// endBeside gives the connection back to the writer. An error loses the branch.
+// endBeside returns the connection to the writer. An error marks the branch as lost.
 func (s *Statement) endBeside() {
 	b, tx := s.branch, s.tx
 	if !b.readsBesideInSavepoint() {
@@ -194,7 +198,7 @@ func (s *Statement) endBeside() {
 	case tx.aborted:
 	case !tx.implicit:
 		_ = tx.suspend()
-	case b.TracksSettings: // it fails if the rollback would undo a change for the session
+	case b.TracksSettings: // Suspend fails if the rollback would undo a session-level change
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
 	if b.readsBesideInSavepoint() { // the savepoint was read-only, so this undoes nothing but settings
@@ -212,9 +216,9 @@ func (tx *Tx) otherReaders() (readers []*Tx) {
 	return readers
 }
 
-// checkLostUpdate is called when the current transaction commits. To the database all local transactions are one, so at
-// no isolation level would it notice that one overwrites what another has changed since its read. So the library keeps
-// the promise of the levels that prevent that.
+// checkLostUpdate runs when the current transaction commits. Suppose that A reads a row, B updates it and commits, and
+// A then overwrites it. The database sees a single transaction, so it cannot detect the lost update. If the isolation
+// level promises to prevent lost updates, the library fails the run instead.
 func (tx *Tx) checkLostUpdate() error {
 	readers := tx.otherReaders()
 	if !tx.stale && len(readers) == 0 {

@@ -1,7 +1,7 @@
 package localtx
 
-// A session's read-only default applies when a transaction begins, and so not to a savepoint. If the request changes it,
-// as a maintenance mode does, the library applies it to the local transactions that follow.
+// The database applies a session's read-only default to new transactions, but not to savepoints. If a request changes
+// that default, for example in a maintenance mode, the library applies it to subsequent local transactions itself.
 
 import (
 	"slices"
@@ -15,12 +15,13 @@ func mayChangeReadOnlyDefault(traits sqltext.Traits, d *branch.Dialect) bool {
 	return traits.Session && (!d.RollbackUndoesSettings || named || traits.UnknownSetting || traits.UnknownSessionSetting)
 }
 
-// followsReadOnlyDefault reports whether the session must be asked for the transaction's access mode.
+// followsReadOnlyDefault reports whether the transaction's access mode must be taken from the session's default.
 func (tx *Tx) followsReadOnlyDefault() bool {
 	return tx.branch.session.readOnlyMayDiffer && !tx.ReadOnly && !tx.readWrite
 }
 
-// inheritReadOnly precedes a statement in a database without read-only savepoints, where the library enforces read-only itself.
+// inheritReadOnly looks up the session's read-only default before a transaction's first statement. It is needed only in
+// databases without read-only savepoints, where the library enforces the access mode.
 func (tx *Tx) inheritReadOnly() error {
 	b := tx.branch
 	if begins := !tx.read && !tx.Wrote && b.current != tx; b.Dialect.SelectReadOnlyDefault == "" || !begins || !tx.followsReadOnlyDefault() {

@@ -12,59 +12,59 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// ErrTxAborted is the error of a Commit that had to roll back.
+// ErrTxAborted is returned by a Commit that had to roll back instead.
 var ErrTxAborted = errors.New("concordat: the transaction was rolled back, because one of its statements had failed")
 
-// txSavepoint is the start of the current local transaction.
+// txSavepoint marks the start of the current local transaction.
 const txSavepoint = "concordat_tx"
 
-// savepointState says whether the branch has txSavepoint. That matters only if the dialect nests savepoints.
+// savepointState is the state of txSavepoint in a branch. It matters only if the dialect nests savepoints.
 type savepointState int
 
 const (
 	absent savepointState = iota
-	unused                // nothing has run in it
-	used                  // the next transaction releases it, in the round trip that sets it again
+	unused                // set in advance, and no statement has run in it yet
+	used                  // the next transaction must release it and set it again
 )
 
-// Tx is a local transaction of the application. The request's turn guards it.
+// Tx is one of the application's local transactions. It is guarded by the request lock.
 type Tx struct {
-	scope  *Scope // of its own request; the branch may pass to a later one
+	scope  *Scope // the transaction's request, even after the branch has passed to a later one
 	branch *Branch
 
-	implicit  bool            // it is one statement outside the application's transactions
-	readWrite bool            // it has asked for that, whatever the session's default
-	isolation string          // that it has asked for, or empty
-	goroutine string          // that has begun it
-	ended     chan struct{}   // is closed when the application has ended it
-	ctx       context.Context // whose end rolls it back, or nil
+	implicit  bool            // it wraps a single statement outside any explicit transaction
+	readWrite bool            // it requested READ WRITE, overriding the session's default
+	isolation string          // the requested level, or empty
+	goroutine string          // the goroutine that began it
+	ended     chan struct{}   // closed when the application ends it
+	ctx       context.Context // rolls it back when cancelled; may be nil
 	start     savepoint
-	nested    []savepoint // that the application has set, as GORM and pgx do for nested transactions
+	nested    []savepoint // the application's savepoints, such as GORM's and pgx's nested transactions
 
 	branch.Writes
-	sentWrite bool // a statement has had the trait Write
+	sentWrite bool // a statement looked like a write
 	read      bool
 	aborted   bool // a statement has failed, and the database accepts only a rollback
 	settings  localSettings
 
-	lockingRead bool // in a held branch whose rollback would release them, it has taken locks with SELECT … FOR UPDATE or the like
-	changedRows bool // there, another statement has looked like a write
+	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
+	changedRows bool // it sent any other kind of write; likewise
 
-	stale       bool // another transaction has committed a write since this one has read
-	overdue     bool // another one has waited for it for the whole lock timeout
-	readsBeside int  // statements of other transactions that could see its writes
+	stale       bool // another transaction committed a write after this one read
+	overdue     bool // another transaction has waited for it for the full lock timeout
+	readsBeside int  // the number of reads by other transactions that could see its writes
 }
 
-// savepoint is a point to which a transaction can roll back, with the counts at that time.
+// savepoint is a point to which a transaction can roll back, with a snapshot of the transaction's counters.
 type savepoint struct {
 	name                                 string
 	effects, readsBeside, settingChanges int
-	// inexact means that settings have changed after it, and the transaction was then suspended. The savepoint that
-	// replaces it does not undo those changes.
+	// inexact means that the transaction changed settings after this savepoint, and was then suspended. Rolling back to
+	// the recreated savepoint would not undo those changes.
 	inexact bool
 }
 
-// Begin begins a local transaction on from.Handle. It gets its savepoint with its first statement.
+// Begin begins a local transaction on from.Handle. Its savepoint is not set until its first statement.
 func (scope *Scope) Begin(ctx context.Context, from Source, mode sqltext.Mode) (tx *Tx, err error) {
 	if err := branch.CheckIsolation(mode.Isolation); err != nil {
 		return nil, err
@@ -101,7 +101,7 @@ func (tx *Tx) mark(name string) savepoint {
 	return savepoint{name: name, effects: tx.scope.Effects.Count(), readsBeside: tx.readsBeside, settingChanges: tx.settings.changes}
 }
 
-// End commits or rolls back the transaction. A rollback succeeds if the whole branch is rolled back anyway.
+// End commits or rolls back the transaction. A rollback never returns an error: if it fails, so does the whole branch.
 func (tx *Tx) End(commit bool) error {
 	defer tx.endReturns()
 
@@ -136,7 +136,7 @@ func (tx *Tx) commit() error {
 	}
 
 	defer tx.leave()
-	if b.current != tx { // so it has not written
+	if b.current != tx { // only the current transaction can have written
 		return nil
 	}
 	if err := tx.checkLostUpdate(); err != nil {
@@ -150,7 +150,7 @@ func (tx *Tx) commit() error {
 	return nil
 }
 
-// needsReadOnlyCheck reports whether the write counters must show that a stored routine has respected ReadOnly.
+// needsReadOnlyCheck reports whether the write counters must confirm that no stored routine violated ReadOnly.
 func (tx *Tx) needsReadOnlyCheck() bool {
 	return tx.ReadOnly && tx.branch.Dialect.CountsWrites
 }
@@ -179,7 +179,7 @@ func (tx *Tx) rollback() error {
 	if b.session.unknownSetter == tx {
 		b.session.unknownSetter = nil
 	}
-	if b.current != tx { // so it has not written
+	if b.current != tx { // only the current transaction can have written
 		return nil
 	}
 	return b.Send("ROLLBACK TO SAVEPOINT " + txSavepoint)
@@ -193,9 +193,9 @@ func (tx *Tx) leave() {
 	b.open = slices.DeleteFunc(b.open, func(other *Tx) bool { return other == tx })
 }
 
-// rewind accounts for what a rollback to a savepoint cannot undo.
+// rewind records the consequences that a rollback cannot undo: calls, callbacks, and reads by other transactions.
 func (tx *Tx) rewind(to savepoint) {
-	// A rollback is the usual end of a read-only transaction, and is no sign of a failure.
+	// Read-only transactions routinely end with a rollback, so it does not indicate a failure.
 	if !tx.ReadOnly && !tx.implicit {
 		tx.scope.Effects.RollBack(to.effects, tx.goroutine)
 	}
@@ -204,8 +204,8 @@ func (tx *Tx) rewind(to savepoint) {
 	}
 }
 
-// countWriter is called before each statement that looks like a write. Its savepoint then becomes a subtransaction that
-// other sessions must look up.
+// countWriter counts the transaction on its first apparent write. In PostgreSQL, its savepoint then becomes a
+// subtransaction that other sessions must look up.
 func (tx *Tx) countWriter() {
 	if tx.sentWrite {
 		return
@@ -218,7 +218,8 @@ func (tx *Tx) countWriter() {
 	}
 }
 
-// presetTxSavepoint returns the SQL that saves the next local transaction a round trip, if each one needs a savepoint.
+// presetTxSavepoint returns the SQL that sets the next transaction's savepoint in advance, saving a round trip. It
+// applies only to databases in which every statement needs a savepoint.
 func (b *Branch) presetTxSavepoint(d *branch.Dialect) []string {
 	if !d.ErrorAborts {
 		return nil
@@ -227,7 +228,7 @@ func (b *Branch) presetTxSavepoint(d *branch.Dialect) []string {
 	return []string{"SAVEPOINT " + txSavepoint}
 }
 
-// releaseTxSavepoint returns the SQL that leaves the last local transaction behind, with its settings.
+// releaseTxSavepoint returns the SQL that releases the previous transaction's savepoint and reverts its settings.
 func (b *Branch) releaseTxSavepoint() (statements []string) {
 	if b.Dialect.NestsSavepoints && b.savepoint != absent {
 		statements = []string{"RELEASE SAVEPOINT " + txSavepoint}
@@ -247,16 +248,16 @@ func lastNamed(savepoints []savepoint, name string) int {
 	return -1
 }
 
-// planSavepoints returns the savepoints that the application has if these statements succeed.
-// A rollback counts at once, because it takes effect even if a later statement of the same text fails.
+// planSavepoints returns the application's savepoints as they will be if these statements succeed. A ROLLBACK TO is
+// recorded immediately, because it takes effect even if a later statement in the same string fails.
 func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error) {
 	nested := slices.Clone(tx.nested)
 	for _, s := range statements {
 		switch i := lastNamed(nested, s.Name); {
 		case s.Action == sqltext.Set:
 			nested = append(nested, tx.mark(s.Name))
-		case i < 0 && tx.branch.Dialect.NestsSavepoints: // the database reports it
-		case i < 0: // it would find that of an earlier transaction, and undo committed work
+		case i < 0 && tx.branch.Dialect.NestsSavepoints: // the database reports the unknown name
+		case i < 0: // the database could find an earlier transaction's savepoint, and undo committed work
 			return nil, fmt.Errorf("concordat: savepoint %s does not exist in this transaction", s.Name)
 		case s.Action == sqltext.Release:
 			nested = nested[:i]

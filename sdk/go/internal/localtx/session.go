@@ -9,19 +9,19 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A Handle is a connection as the application sees it, from taking it out of the wrapped pool to putting it back.
-// The application expects each to have a session of its own, but all handles of a branch share one.
+// A Handle represents a connection as the application sees it, from checkout to release. The application expects each
+// connection to have its own database session, but all handles in a branch share one.
 type Handle struct {
-	// AcquiredWith is the context with which the application has taken it. If nil, that of its first use counts.
+	// AcquiredWith is the context with which the connection was acquired. If nil, the context of its first use applies.
 	AcquiredWith context.Context
 
 	attached bool
-	changes  int // of the session, when the handle last used it
+	changes  int // the value of sessionState.changes when this handle last used the session
 
 	changedSession, released atomic.Bool
 }
 
-// Release says that the application has put the connection back.
+// Release records that the application has returned the connection to the pool.
 func (h *Handle) Release() { h.released.Store(true) }
 
 // ChangedSession reports whether a statement on this handle has changed the state of the session.
@@ -35,14 +35,15 @@ func (h *Handle) routing(ctx context.Context) context.Context {
 	return contexts.WithValues(ctx, h.AcquiredWith)
 }
 
-// sessionState tracks who has changed the session of a branch, such as its role or schema.
+// sessionState tracks changes to a branch's session, such as its role or schema, so that they cannot leak from one
+// handle or transaction to another.
 type sessionState struct {
 	changes       int
-	changedBy     *Handle // last, in this request; may be nil
-	unknownSetter *Tx     // has changed a setting for itself that cannot be restored, because its name is unknown
-	unrestorable  bool    // a change would outlast the end of a held call
+	changedBy     *Handle // the handle that made the latest change in this request, or nil
+	unknownSetter *Tx     // a transaction whose SET LOCAL has an unknown name and cannot be reverted
+	unrestorable  bool    // a change cannot be reverted at the end of a held call
 
-	readOnlyMayDiffer bool // its read-only default may have changed since the branch began
+	readOnlyMayDiffer bool // the read-only default may have changed since the branch began
 }
 
 func (s *sessionState) changed() bool { return s.changes > 0 }
@@ -52,7 +53,7 @@ func (s *sessionState) resetIsPending() bool {
 	return s.changedBy != nil && !s.changedBy.released.Load()
 }
 
-// attach gives a handle the branch's session, where the application expects a connection fresh from the pool.
+// attach connects a handle to the branch's session on first use, in place of a fresh connection from the pool.
 func (b *Branch) attach(ctx context.Context, h *Handle) error {
 	if h.attached {
 		return nil
@@ -61,7 +62,7 @@ func (b *Branch) attach(ctx context.Context, h *Handle) error {
 	return b.CheckTenant(h.routing(ctx))
 }
 
-// use records a statement. It returns a failure if that would run with a state that was meant for other statements.
+// use records a statement, and returns a failure if it would inherit another handle's or transaction's session state.
 func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failure {
 	if h.changes != s.changes || s.resetIsPending() && s.changedBy != h {
 		return Overlap("one has changed the state of the session, which the other would inherit")

@@ -2,18 +2,18 @@ package localtx
 
 import "encoding/hex"
 
-// localSettings tracks the SET LOCAL of one transaction. PostgreSQL keeps such a setting when the savepoint is released,
-// so the next transaction would run with a foreign tenant or role. Routines save the earlier values and restore them.
-// They also compare the settings that the database lists, to find what functions have changed. A branch that has neither
-// reason does not call them: see Branch.TracksSettings.
+// localSettings tracks one transaction's SET LOCAL values. PostgreSQL keeps them when a savepoint is released, so the
+// next local transaction would inherit a tenant or role. Stored routines therefore save and restore the previous
+// values. They also compare the settings listed in the database, to detect changes made by functions. A branch that
+// needs neither skips these routines; see Branch.TracksSettings.
 type localSettings struct {
-	suspended string // the transaction's own values in hexadecimal, while it is not current
+	suspended string // the transaction's values, hex-encoded, while it is suspended
 	changes   int
 }
 
 // saveSettings returns the SQL that must precede a change of these settings.
 func (tx *Tx) saveSettings(local, session []string) []string {
-	// A change for the session is undone only if another call follows.
+	// Session-level changes need to be saved only in a hold, where another call may follow.
 	needed := len(local) > 0 || len(session) > 0 && tx.branch.IsHeld()
 	if !needed || tx.aborted || tx.branch.Dialect.Settings == nil {
 		return nil
@@ -23,9 +23,9 @@ func (tx *Tx) saveSettings(local, session []string) []string {
 	return []string{tx.branch.Dialect.Settings.Save(local, session)}
 }
 
-// keepSettings follows a statement that has changed these settings for the session. Without it, the comparison would
-// take that change for a function's. Every branch compares role and search_path, even if it tracks no settings.
-// An error loses the branch.
+// keepSettings records that a statement changed these session settings, so that the change is not mistaken for a hidden
+// one made by a function. This applies even if the branch does not track settings, because role and search_path are
+// always checked. An error marks the branch as lost.
 func (tx *Tx) keepSettings(session []string) {
 	b := tx.branch
 	if len(session) == 0 || tx.aborted || b.Dialect.Settings == nil {
@@ -36,11 +36,11 @@ func (tx *Tx) keepSettings(session []string) {
 	if tx.implicit {
 		b.deferred = append(b.deferred, keep)
 	} else {
-		_ = b.Send(keep) // the transaction's next statement may call a function that changes them again
+		_ = b.Send(keep) // send it now, since the next statement may call a function that changes them again
 	}
 }
 
-// resumeSettings returns the SQL that gives a new savepoint the transaction's settings.
+// resumeSettings returns the SQL that applies the transaction's settings inside a new savepoint.
 func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	d := tx.branch.Dialect
 	if tx.settings.suspended != "" {
@@ -58,7 +58,7 @@ func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	return statements
 }
 
-// suspendSettings restores the earlier values, and remembers those of the transaction.
+// suspendSettings saves the transaction's settings and restores the previous values.
 func (tx *Tx) suspendSettings() error {
 	b := tx.branch
 	if !b.TracksSettings {
@@ -67,14 +67,14 @@ func (tx *Tx) suspendSettings() error {
 
 	values, err := b.Ask(b.Dialect.Settings.Suspend())
 	if err == nil {
-		_, err = hex.DecodeString(values) // they go back in a literal
+		_, err = hex.DecodeString(values) // validate, because the values are later embedded in an SQL literal
 	}
 	tx.settings.suspended = values
 	return b.LoseAfter(err)
 }
 
-// endSettings ends the settings of the current transaction, which commits. That waits for the round trip of the next
-// savepoint or of the prepare. Shared reads end theirs together.
+// endSettings reverts the settings of a committing transaction. The SQL is deferred until the next savepoint or the
+// prepare. For shared reads, closeSharedReads does this instead.
 func (tx *Tx) endSettings() {
 	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())

@@ -1,30 +1,30 @@
 package localtx
 
-// Where an error aborts the transaction, each statement needs a savepoint, so that the application can catch the error and
-// go on. That would double the round trips of a request that mostly reads. So plain reads that follow each other outside
-// local transactions share one savepoint, until the branch first writes.
+// In PostgreSQL, an error aborts the whole transaction, so each statement needs a savepoint to let the application
+// handle the error and continue. That would double the round trips of a read-heavy request. Consecutive plain reads
+// outside local transactions therefore share one savepoint, until the branch first writes.
 //
-// The rollback after a failed read then also undoes the reads before it. That loses nothing, unless one has written through
-// a view. The database tells, because the branch had not written before.
+// If one read fails, the rollback also undoes the earlier reads. That is harmless unless one had a hidden write, for
+// example through a view. The database can detect this case, because the branch had not written before.
 
 import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// writeHistory is what is known about the writes of a branch, over all its calls.
+// writeHistory records whether a branch has written, across all its calls.
 type writeHistory int
 
 const (
 	hasNotWritten  writeHistory = iota
-	mayHaveWritten              // a statement has failed or was no plain read outside a local transaction, or a call has written or was undone
+	mayHaveWritten              // a hidden write is possible, so the database must be asked
 	hasWritten
 )
 
-// sharedReads describes the open savepoint, if plain reads outside local transactions have run in it.
+// sharedReads describes the plain reads that have run in the open savepoint.
 type sharedReads struct {
 	count int
-	open  bool // the last one has succeeded, so the next may join them
+	open  bool // the last read succeeded, so the next may share the savepoint
 }
 
 // mayShare reports whether the statement is a read that may share a savepoint.
@@ -32,7 +32,7 @@ func (s *Statement) mayShare() bool {
 	return s.traits.PlainRead && s.tx.implicit && s.branch.Dialect.SelectHasEverWritten != ""
 }
 
-// enterSavepoint makes the statement's transaction the current one, and returns the SQL for that.
+// enterSavepoint makes the statement's transaction current, and returns the SQL that sets up its savepoint.
 func (s *Statement) enterSavepoint() (statements []string, err error) {
 	b := s.branch
 	joins := s.mayShare() && b.shared.open
@@ -54,7 +54,7 @@ func (s *Statement) enterSavepoint() (statements []string, err error) {
 	return statements, nil
 }
 
-// askHistory finds out whether the branch has ever written. An error loses the branch.
+// askHistory asks the database whether the branch has ever written. An error marks the branch as lost.
 func (b *Branch) askHistory() error {
 	answer, err := b.Ask(b.Dialect.SelectHasEverWritten)
 	b.history = hasWritten
@@ -64,8 +64,8 @@ func (b *Branch) askHistory() error {
 	return b.LoseAfter(err)
 }
 
-// noteInHistory records a statement that is about to be sent. A read in a local transaction counts like any other statement,
-// because that is where the application is told to put one that writes.
+// noteInHistory records a statement that is about to be sent. A read inside a local transaction counts as a possible
+// write, because our error message advises moving reads with hidden writes there.
 func (s *Statement) noteInHistory() {
 	switch b := s.branch; {
 	case s.traits.Write:
@@ -75,11 +75,11 @@ func (s *Statement) noteInHistory() {
 	}
 }
 
-// endSharedRead ends the transaction of a statement that is the last of the branch's shared reads.
+// endSharedRead ends the implicit transaction of the latest shared read, and fails the run if a write was undone.
 func (s *Statement) endSharedRead() {
 	b := s.branch
 	if !s.tx.aborted {
-		_ = s.tx.commit() // an error loses the branch or fails the run
+		_ = s.tx.commit() // errors are recorded in the branch or the run
 		b.shared.open = s.err == nil
 		return
 	}
@@ -95,7 +95,7 @@ func (s *Statement) endSharedRead() {
 	}
 }
 
-// closeSharedReads returns the SQL that follows the release of the savepoint. It compares the settings once for all its reads.
+// closeSharedReads returns the SQL to send after releasing the savepoint. It checks the settings once for all reads.
 func (b *Branch) closeSharedReads() []string {
 	count := b.shared.count
 	b.shared = sharedReads{}

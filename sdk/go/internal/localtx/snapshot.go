@@ -1,12 +1,13 @@
 package localtx
 
-// At REPEATABLE READ, the default of MariaDB and MySQL, the first plain read fixes the snapshot of the whole branch.
-// But a local transaction expects a snapshot of its own: if it locks a row and then reads, it must see what the lock's
-// last holder has committed. Nothing shows whether it relies on that, so the application must declare a level.
+// At REPEATABLE READ, the default in MariaDB and MySQL, the first nonlocking read establishes the snapshot for the
+// whole branch. A later local transaction expects a fresh snapshot, however: if it locks a row and then reads, it must
+// see what the previous lock holder committed. The library cannot tell whether the code relies on this, so the
+// application must declare an isolation level.
 
 import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
-// checkSnapshot refuses a statement of a transaction that would inherit a snapshot unasked.
+// checkSnapshot fails the run if a transaction would reuse an earlier snapshot without having opted in.
 func (s *Statement) checkSnapshot() error {
 	b, tx, traits := s.branch, s.tx, s.traits
 	if !b.Dialect.SharesSnapshot || !traits.Read && !traits.Write {

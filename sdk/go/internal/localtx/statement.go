@@ -11,35 +11,35 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Source says where the application has sent a statement.
+// Source identifies the pool, connection and transaction on which the application sent a statement.
 type Source struct {
 	Pool   *branch.Pool
-	Handle *Handle // nil if it holds no connection beyond the statement
-	Tx     *Tx     // nil outside its transactions
+	Handle *Handle // nil for a statement sent directly on the pool
+	Tx     *Tx     // nil outside a local transaction
 }
 
-// These stand for work that goes to the driver without a text. Both count as a write.
+// Copy and Raw are placeholders for driver operations that have no SQL to scan. Both count as writes.
 var (
 	Copy = []sqltext.SQL{{Text: "COPY"}}
-	// Raw is whatever the application does on the driver's own connection, so it may also change any setting.
+	// Raw represents direct use of the driver's connection, which could also change any setting.
 	Raw = []sqltext.SQL{{Text: "RAW"}}
 )
 
-// Statement is a statement or batch of the application that is in progress.
+// Statement is an application statement or batch in progress.
 type Statement struct {
-	Ctx  context.Context // also ends with the request
+	Ctx  context.Context // the statement's context, which is also cancelled when the request ends
 	Conn branch.Conn
-	// Rows must be set if the result is still open when the statement returns. The rows then call End.
+	// Rows must be set by the adapter if the result is still open when it returns. The rows must then call End.
 	Rows interface {
-		// Buffer reads the rest of the result into memory. End has been called when it returns.
+		// Buffer reads the rest of the result into memory, and ensures that End has been called.
 		Buffer()
 	}
 
 	branch  *Branch
 	tx      *Tx
 	traits  sqltext.Traits
-	nested  []savepoint // of tx, if the statement succeeds
-	beside  bool        // another transaction has written, and stays current
+	nested  []savepoint // the savepoints that tx will have if the statement succeeds
+	beside  bool        // it runs inside another transaction's savepoint; see overlap.go
 	ownWait bool        // the application expects a lock timeout
 
 	cancel func()
@@ -47,8 +47,8 @@ type Statement struct {
 	unseen atomic.Bool // the application has not received err
 }
 
-// Do calls send to run statements of the application in the request's branch. The error is never driver.ErrBadConn, so
-// database/sql does not repeat them.
+// Do readies the request's branch for the application's statements, and calls send to execute them. It never returns
+// driver.ErrBadConn, so database/sql does not retry them.
 func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, send func(*Statement) error) error {
 	if from.Handle == nil {
 		from.Handle = &Handle{}
@@ -79,7 +79,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 		switch {
 		case branch.IsBadConn(err):
 			return b.LoseAfter(err)
-		case s.beside && scope.Failures.Failure() != nil: // it explains more than the database's error
+		case s.beside && scope.Failures.Failure() != nil: // the failure is more informative than the database's error
 			return scope.Failures.Failure()
 		}
 		return err
@@ -139,7 +139,7 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	return s.record()
 }
 
-// checkText refuses what a branch cannot do.
+// checkText rejects statements that cannot work inside a branch.
 func (s *Statement) checkText(batch []sqltext.SQL) error {
 	b := s.branch
 	switch {
@@ -155,14 +155,17 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 	return b.RequireIsolation(s.traits.Isolation)
 }
 
-// enter gives the session the savepoints and settings of the statement's transaction. writer may be nil.
+// enter applies the savepoints and settings of the statement's transaction. If writer is not nil, the statement runs
+// inside that transaction's savepoint instead.
 func (s *Statement) enter(writer *Tx) (err error) {
 	b, tx := s.branch, s.tx
 
 	var statements []string
 	switch {
 	case b.current == tx:
-	case tx.aborted: // its error was rolled back for the sake of a writer, so the database would not refuse this statement
+	case tx.aborted:
+		// Its failed statement ran beside a writer and was rolled back, so the database no longer knows that this
+		// transaction is aborted.
 		err = b.scope.Failures.Fail(Overlap("one goes on after its statement has failed while another had written"))
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
@@ -202,14 +205,14 @@ func (s *Statement) record() error {
 		tx.countWriter()
 		return nil
 	}
-	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone { // no rule will ask whether it has written
+	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone { // nothing will check its writes
 		return b.BeforeRead(nil)
 	}
 	return b.BeforeRead(&tx.Writes)
 }
 
-// End records how a statement has ended. seen is false for an error that the application may not notice. End needs no
-// turn, so rows can be read while another statement waits.
+// End records a statement's result. seen is false if the application may not notice the error. End does not need the
+// request lock, so rows can be read while another statement waits.
 func (s *Statement) End(err error, seen bool) {
 	defer s.cancel()
 	s.err = err
@@ -225,7 +228,7 @@ func (s *Statement) End(err error, seen bool) {
 	}
 }
 
-// MarkSeen records that the application has read a buffered result up to its error. Like End, it needs no turn.
+// MarkSeen records that the application has received a buffered result's error. It does not need the request lock.
 func (s *Statement) MarkSeen() { s.unseen.Store(false) }
 
 func (s *Statement) unseenFailure() *wire.Failure {
@@ -233,7 +236,7 @@ func (s *Statement) unseenFailure() *wire.Failure {
 		"read all rows, and check the error after them", branch.Final(s.err))
 }
 
-// CloseRows frees the connection of an open result.
+// CloseRows buffers any open result, to free the connection.
 func (b *Branch) CloseRows() {
 	s := b.last
 	b.last = nil
@@ -242,18 +245,19 @@ func (b *Branch) CloseRows() {
 	}
 }
 
-// CompleteStatement does what must follow the last statement. An error loses the branch or fails the run.
+// CompleteStatement applies the last statement's result to its transaction, and ends the transaction if it is implicit.
+// Errors are recorded in the branch or the run.
 func (b *Branch) CompleteStatement() {
 	s := b.last
 	b.CloseRows()
-	// After a failure the database's transaction may be gone, and whatever is sent would commit by itself.
+	// After a failure, the database transaction may no longer exist, and any SQL that we sent would commit on its own.
 	if s == nil || b.scope.Failures.Failure() != nil {
 		return
 	}
 
 	tx := s.tx
 	switch {
-	case s.unseen.Load() && branch.SQLState(s.err) == "": // the driver has failed, so the state of the connection is unknown
+	case s.unseen.Load() && branch.SQLState(s.err) == "": // a driver error leaves the connection's state unknown
 		b.Lost = wire.RollbackOnly("a statement failed while its result was closed or set aside, so the application may not have seen it", branch.Final(s.err))
 	case s.err != nil:
 		if s.unseen.Load() {
@@ -276,11 +280,11 @@ func (b *Branch) CompleteStatement() {
 	case s.mayShare():
 		s.endSharedRead()
 	case tx.implicit:
-		_ = tx.commit() // rolls back if it is aborted
+		_ = tx.commit() // rolls back if the statement aborted the transaction
 	}
 }
 
-// assessError finds out what a failed statement has done to its transaction.
+// assessError determines whether a failed statement aborted its transaction or broke the connection.
 func (s *Statement) assessError() {
 	b := s.branch
 	if branch.SQLState(s.err) != "" {
@@ -288,8 +292,8 @@ func (s *Statement) assessError() {
 		return
 	}
 
-	// The error is the driver's. It may have sent nothing, as for an argument of the wrong type. But to interrupt a
-	// statement, most drivers close the connection. Find out now, while the cause is known.
+	// This is a driver error. The driver may have sent nothing, for example after an argument type error, or may have
+	// closed the connection to interrupt the statement. Check now, while the cause is still known.
 	interrupted := errors.Is(s.err, context.DeadlineExceeded) || errors.Is(s.err, context.Canceled)
 	if !interrupted && !b.Dialect.ErrorAborts {
 		return
@@ -304,8 +308,8 @@ func (s *Statement) assessError() {
 	}
 }
 
-// WhenIdle calls f while the statement's connection is idle, unless the statement's request accepts no more work.
-// The branch may belong to a later call by then.
+// WhenIdle calls f while the statement's connection is idle. It fails if the request accepts no more work, because the
+// branch may belong to a later call by then.
 func (s *Statement) WhenIdle(f func() error) error {
 	return s.tx.scope.Turns.InTurn(context.Background(), func() error {
 		s.branch.CompleteStatement()

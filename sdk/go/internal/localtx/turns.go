@@ -9,30 +9,30 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Turns lets the statements of one request use its connections one at a time, and refuses them once it has failed or ended.
-// It is safe for concurrent use.
+// Turns serializes a request's statements, and rejects new work once the request has failed or ended. A goroutine has
+// its turn while it holds the request lock. Turns is safe for concurrent use.
 type Turns struct {
 	ctx      context.Context
-	id       string // of the transaction
+	id       string // the transaction id
 	failures *wire.Failures
 
-	turn       chan struct{}  // is held while a connection is in use, and guards the request's branches; it is taken before mu
-	admitted   sync.WaitGroup // the statements that have begun, including those that wait
-	statements atomic.Int32   // their number
+	turn       chan struct{}  // the request lock, which guards the branches; acquire it before mu
+	admitted   sync.WaitGroup // the statements that are running or waiting for the lock
+	statements atomic.Int32   // the number of those statements
 
-	cancellable sync.Map // for each open *Tx with a context of its own, a channel that is closed when its End returns
+	cancellable sync.Map // maps each open cancellable *Tx to a channel that is closed when its End returns
 
 	mu     sync.Mutex
-	ending bool // no further work is admitted
-	ended  bool // admitted work is refused too
+	ending bool // new work is rejected
+	ended  bool // work that was already admitted is rejected too
 }
 
-// NewTurns returns the turns of a request of the transaction id, which ends with ctx at the latest.
+// NewTurns returns the Turns for a request in the given transaction. The request ends no later than ctx.
 func NewTurns(ctx context.Context, id string, failures *wire.Failures) *Turns {
 	return &Turns{ctx: ctx, id: id, failures: failures, turn: make(chan struct{}, 1)}
 }
 
-// Active reports whether the request has not ended. It may have failed.
+// Active reports whether the request is still open, even if it has failed.
 func (t *Turns) Active() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -42,7 +42,7 @@ func (t *Turns) Active() bool {
 // Err returns why the request accepts no more work, or nil.
 func (t *Turns) Err() error { return t.IfActive(func() error { return nil }) }
 
-// IfActive calls f unless the request accepts no more work. The request cannot end while f runs, so f must not wait.
+// IfActive calls f if the request still accepts work. The request cannot end while f runs, so f must not block.
 func (t *Turns) IfActive(f func() error) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -53,14 +53,14 @@ func (t *Turns) IfActive(f func() error) error {
 	return f()
 }
 
-// interruption returns why work that has been admitted cannot go on, or nil.
+// interruption returns why admitted work cannot continue, or nil.
 func (t *Turns) interruption() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.refusal(t.ended)
 }
 
-// refusal returns why work is refused, or nil. It needs mu.
+// refusal returns why work is rejected, or nil. The caller must hold mu.
 func (t *Turns) refusal(tooLate bool) error {
 	cause := t.ctx.Err()
 	if failure := t.failures.Failure(); failure != nil {
@@ -82,7 +82,7 @@ func (t *Turns) refusal(tooLate bool) error {
 	return err
 }
 
-// InTurn calls f when no other statement of the request is in progress, unless the request accepts no more work.
+// InTurn calls f with the request lock held. It returns an error instead if the request accepts no more work.
 func (t *Turns) InTurn(ctx context.Context, f func() error) error {
 	if err := t.IfActive(func() error { t.admitted.Add(1); t.statements.Add(1); return nil }); err != nil {
 		return err
@@ -101,7 +101,7 @@ func (t *Turns) InTurn(ctx context.Context, f func() error) error {
 	return f()
 }
 
-// MayContinue returns why admitted work with this context cannot go on, or nil.
+// MayContinue returns nil if admitted work with this context may continue, and otherwise the reason why not.
 func (t *Turns) MayContinue(ctx context.Context) error {
 	if err := t.interruption(); err != nil {
 		return err
@@ -120,7 +120,7 @@ func (t *Turns) join(ctx context.Context) (context.Context, func()) {
 	return ctx, func() { stop(); cancel() }
 }
 
-// StopAdmitting admits no further work, and reports whether statements are still in progress.
+// StopAdmitting rejects new work from now on, and reports whether statements are still in progress.
 func (t *Turns) StopAdmitting() (busy bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -129,15 +129,16 @@ func (t *Turns) StopAdmitting() (busy bool) {
 	return t.statements.Load() > 0
 }
 
-// AwaitStatements admits no further work, and lets the statements finish that other goroutines have begun.
-// They end at the request's timeout at the latest.
+// AwaitStatements rejects new work, and waits for statements on other goroutines. The request's timeout bounds the
+// wait.
 func (t *Turns) AwaitStatements() {
 	t.AwaitCancelled()
 	t.StopAdmitting()
 	t.admitted.Wait()
 }
 
-// End refuses all further work, and takes the turn when the statement in progress has returned. Call EndTurn afterwards.
+// End rejects all further work, and acquires the request lock once the running statement returns. Call EndTurn
+// afterwards.
 func (t *Turns) End() {
 	t.mu.Lock()
 	t.ending, t.ended = true, true
@@ -146,7 +147,7 @@ func (t *Turns) End() {
 	t.turn <- struct{}{}
 }
 
-// UnlessEnded is like IfActive for the result of admitted work. It reports whether it has called f.
+// UnlessEnded is like IfActive, but for recording the results of admitted work. It reports whether it called f.
 func (t *Turns) UnlessEnded(f func()) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -157,5 +158,5 @@ func (t *Turns) UnlessEnded(f func()) bool {
 	return !t.ended
 }
 
-// EndTurn gives the turn to the next one who waits for it.
+// EndTurn releases the request lock.
 func (t *Turns) EndTurn() { <-t.turn }

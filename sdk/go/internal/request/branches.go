@@ -15,19 +15,19 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Branches are the branches of a request, one in each pool that it has used. The exported methods are safe for concurrent
-// use, and the others need the request's turn.
+// Branches holds a request's database transactions, one branch per pool. The exported methods are safe for concurrent
+// use. Methods that access list or hold require the request lock; see localtx.Turns.
 type Branches struct {
 	scope           *localtx.Scope
 	effects         *Effects
 	test, inService bool
 
-	// The turn guards these.
+	// These fields are guarded by the request lock.
 	list []*localtx.Branch
-	hold *hold.Hold // that the request is a call of, until it ends; may be nil
+	hold *hold.Hold // the hold that the request is using, or nil
 
 	mu          sync.Mutex
-	isolation   string // that the route or the transaction's function has declared
+	isolation   string // the level declared by the route or transaction function
 	independent bool
 	usedPool    bool
 	usedSeveral bool
@@ -44,7 +44,7 @@ func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext
 	return bs.scope.Begin(ctx, from, mode)
 }
 
-// Do runs statements of the application; see localtx.Scope.Do.
+// Do executes application statements; see localtx.Scope.Do.
 func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
 	if other := From(ctx); other != nil && other.Branches != bs {
 		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction of another request or run; "+
@@ -53,7 +53,7 @@ func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext
 	return bs.scope.Do(ctx, from, batch, send)
 }
 
-// get is the function of localtx.Scope.Branch.
+// get implements localtx.Scope.Branch.
 func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (b *localtx.Branch, err error) {
 	if b := bs.find(p); b != nil {
 		return b, b.MakeIdle()
@@ -89,7 +89,7 @@ func (bs *Branches) isEmpty() bool {
 	return len(bs.list) == 0 && (bs.hold == nil || !bs.hold.HasBranches())
 }
 
-// HasConnection reports whether the request has a connection of p.
+// HasConnection reports whether the request holds a connection from p.
 func (bs *Branches) HasConnection(ctx context.Context, p *branch.Pool) (has bool) {
 	_ = bs.scope.Turns.InTurn(ctx, func() error {
 		has = bs.find(p) != nil || bs.hold != nil && bs.hold.HasBranchIn(p)
@@ -98,10 +98,10 @@ func (bs *Branches) HasConnection(ctx context.Context, p *branch.Pool) (has bool
 	return has
 }
 
-// HasManySubtransactions reports whether the request has given a branch so many savepoints with writes that other sessions suffer.
+// HasManySubtransactions reports whether a branch has created enough subtransactions to slow down other sessions.
 func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtransactions.Load() }
 
-// WarnOfSubtransactions logs that for a route or a transaction's name.
+// WarnOfSubtransactions logs a warning about too many subtransactions. who names the route or transaction.
 func WarnOfSubtransactions(who string) {
 	log.Printf("concordat: %s has written in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. "+
 		"Until it ends, the snapshots of other sessions are slower, above all on standbys: "+
@@ -120,7 +120,7 @@ func (bs *Branches) hasUsedSeveralPools() bool {
 	return bs.usedSeveral
 }
 
-// Independent allows branches beside others of the run in the same database.
+// Independent allows the request's branches to share a database with other branches of the run.
 func (bs *Branches) Independent() error {
 	if bs.scope.Serializable {
 		return bs.scope.Failures.Fail(independentInSerializable())
@@ -144,7 +144,7 @@ func (bs *Branches) declaredIsolation() string {
 	return bs.isolation
 }
 
-// RaiseIsolation makes level, unless it is empty, the minimum for all branches of the request.
+// RaiseIsolation sets the minimum isolation level for all of the request's branches. An empty level has no effect.
 func (bs *Branches) RaiseIsolation(level string) error {
 	if level == "" {
 		return nil
@@ -179,12 +179,14 @@ func (bs *Branches) prepare() error {
 		err := b.Prepare(ctx)
 		bs.effects.addOwn(b.Branch)
 
-		// A stale branch must not wait for the validation of the others, which may be waiting for a run that waits for it.
+		// Roll back immediately to avoid a deadlock. The validation of our other branches may be waiting for a run that
+		// is waiting for this branch.
 		if err != nil && bs.scope.Serializable {
 			b.Rollback(ctx)
 		}
 
-		// A caller keeps the connection for its commit: the others may all wait for the locks of this branch.
+		// Only a service releases the connection. A caller needs it to commit, and the pool's other connections may all
+		// be waiting for this branch's locks.
 		if err == nil && bs.inService {
 			b.Release()
 		}
@@ -204,7 +206,7 @@ func (bs *Branches) commitOnePhase() error {
 	})
 }
 
-// rollback undoes the request's work. In a hold, that of earlier calls stays unless the run has failed.
+// rollback undoes the request's work. In a hold, the work of earlier calls is kept unless the run has failed.
 func (bs *Branches) rollback() {
 	if bs.hold == nil {
 		_ = bs.each(branch.StepTimeout, func(b *localtx.Branch, ctx context.Context) error { b.Rollback(ctx); return nil })
@@ -224,7 +226,8 @@ func (bs *Branches) leaveHold() {
 	bs.hold, bs.list = nil, nil
 }
 
-// toWatch prefers a branch that has written, because any other may be on a read replica, which cannot prepare.
+// toWatch selects the branch to poll for the outcome. It prefers a branch that wrote, because a read-only branch may be
+// on a replica that cannot prepare.
 func (bs *Branches) toWatch() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {

@@ -15,7 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Calls makes the calls of a request to other services, and collects their receipts and tickets. It is safe for concurrent use.
+// Calls sends a request's calls to other services, and collects their receipts and tickets. It is safe for concurrent
+// use.
 type Calls struct {
 	Log wire.CallLog
 
@@ -26,20 +27,20 @@ type Calls struct {
 	test, inService bool
 
 	remotes    hold.Remotes
-	turn       chan struct{} // is held during a call, if the request is holding
+	turn       chan struct{} // a lock that serializes the calls of a holding run
 	inProgress atomic.Int32
 
-	unconfirmed atomic.Bool // see serializable.go
+	unconfirmed atomic.Bool // some call's reads will not be validated; see serializable.go
 }
 
 func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, usedPool func() bool, config Config) *Calls {
 	cs := &Calls{turns: turns, effects: effects, usedPool: usedPool, test: config.Test, inService: config.inService(), turn: make(chan struct{}, 1)}
 	cs.sender = hold.Sender{Scope: scope, Header: config.Run, Keys: config.Keys, InjectTrace: config.InjectTrace}
-	cs.sender.Holding = config.Run.Hold && !cs.inService // a service's Holder decides
+	cs.sender.Holding = config.Run.Hold && !cs.inService // in a service, enterHold sets this
 	return cs
 }
 
-// Call is a call to a service. Package concordat documents its fields.
+// Call is a call to a service. See concordat.Call for the fields.
 type Call struct {
 	Method, Host  string
 	Header        http.Header
@@ -49,7 +50,7 @@ type Call struct {
 	CrossOrigin   bool
 }
 
-// Do makes the call in the run of ctx. Outside a run it only calls Send once.
+// Do makes the call as part of the run in ctx. Outside a run, it simply calls Send once.
 func (c Call) Do(ctx context.Context) error {
 	if r := From(ctx); r != nil {
 		c.Method = cmp.Or(c.Method, http.MethodGet)
@@ -68,14 +69,14 @@ func (c Call) Do(ctx context.Context) error {
 	return nil
 }
 
-// Undelivered reports that the application gets an error although Do has accepted the response with these receipts.
+// Undelivered reports that the application received an error after Do had accepted the response with these receipts.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	if r := From(ctx); r != nil {
 		r.Effects.setUndelivered(slices.Concat(c.Redirects, receipts), cause)
 	}
 }
 
-// do makes a call, and records its receipts and tickets. It returns the error that must replace the response.
+// do makes a call and records its receipts and tickets. If it returns an error, that error replaces the response.
 func (cs *Calls) do(ctx context.Context, c Call) error {
 	if err := cs.turns.Err(); err != nil {
 		return err
@@ -97,7 +98,7 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		return err
 	}
 
-	cs.effects.setUndelivered(c.Redirects, nil) // this call follows them, so its result decides
+	cs.effects.setUndelivered(c.Redirects, nil) // the redirects were followed after all, so this call's result decides
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
 		if hadWork := cs.effects.failRedirects(c.Redirects); hadWork && cs.sender.Serializable {
@@ -105,7 +106,7 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		}
 	}
 
-	// The call has counted as in progress until its result was recorded, so that no prepare could slip in between.
+	// Decrement only after recording the result, so that the request cannot prepare without it.
 	cs.inProgress.Add(-1)
 	return err
 }
@@ -115,7 +116,7 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 	switch {
 	case len(cs.sender.Keys) == 0:
 		return wire.RollbackOnly("a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
-	case c.CrossOrigin: // the signed header is a credential: every service of the installation would accept it from that host
+	case c.CrossOrigin: // the signed header is a credential, with which that host could call any of our services
 		return wire.RollbackOnly("a redirect leads to another origin, which must not get the transaction's signed header; "+
 			"call that URL directly, with concordat.Outside if its work may commit alone", nil)
 	case cs.sender.Holding && c.EndHold == nil:
@@ -126,7 +127,7 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 
 // send returns the status of the response, or 0 if there is none.
 func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err error) {
-	if cs.sender.Holding { // each call needs the tickets of the one before
+	if cs.sender.Holding { // each call needs the previous call's tickets
 		select {
 		case cs.turn <- struct{}{}:
 			defer func() { <-cs.turn }()
@@ -169,7 +170,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 	switch {
 	case failure == nil:
 		return reply.Status, nil
-	case failure.Kind == wire.ErrConflict: // the application gets the response, and the run is retried whatever it does
+	case failure.Kind == wire.ErrConflict: // return the response; the recorded conflict still forces a retry
 		if response.Reason != "" {
 			failure.Message = "a service reports: " + response.Reason
 		}
@@ -179,14 +180,14 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 	return reply.Status, cs.fail(failure, reply, response.Reason)
 }
 
-// fail records a failure that a response has caused, and adds that response to its message.
+// fail records a failure caused by a response, and appends a description of the response to its message.
 func (cs *Calls) fail(f *wire.Failure, reply wire.Reply, reason string) error {
 	return cs.sender.Failures.Fail(f.Describe(reply, reason))
 }
 
 // callResult is what a call adds to the run.
 type callResult struct {
-	header   string // from which it was read
+	header   string // the raw receipts header
 	receipts []string
 	tickets  wire.Tickets
 	readOnly bool
@@ -222,7 +223,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	return callResult{reply.Receipts[0], receipts, response.Tickets, response.ReadOnly}, nil
 }
 
-// secondCallAdvice returns the remedy for a reported second call: from the call log, or else from the service.
+// secondCallAdvice returns advice for a second-call failure, based on the call log or else on the service's reason.
 func (cs *Calls) secondCallAdvice(participant string, response wire.Response) string {
 	own := wire.OwnWork{InCaller: !cs.inService, AskedToHold: cs.sender.Header.Hold, UsedPool: cs.usedPool()}
 	if advice := cs.Log.AdviceAfterSecondCall(participant, own); advice != "" {
@@ -249,7 +250,7 @@ func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
 	return cs.writeAfterProtectedRead()
 }
 
-// ProtectedReads returns the participants in which protected reads of the request and its calls have ended.
+// ProtectedReads returns the participants in which the request or its calls made protected reads that have ended.
 func (cs *Calls) ProtectedReads() []string { return cs.sender.Reads.Participants() }
 
 // writeAfterProtectedRead returns a failure if the run has read and written one database in two transactions.

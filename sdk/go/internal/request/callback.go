@@ -11,10 +11,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
-// AfterCommit adds a callback for the case that the work at this point of the request commits.
+// AfterCommit registers f to run if both the run and any enclosing local transaction commit.
 func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false) }
 
-// AfterRollback adds a callback for the case that it does not.
+// AfterRollback registers f to run if the run or an enclosing local transaction rolls back.
 func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true) }
 
 func (es *Effects) addCallback(f func(), onRollback bool) error {
@@ -37,8 +37,8 @@ func (es *Effects) hasCallbacks() bool {
 	return len(es.inherited) > 0 || slices.ContainsFunc(es.list, (*effect).awaitsOutcome)
 }
 
-// TakeCallbacks removes the request's callbacks, so that each runs at most once. They have one owner at a time: a request,
-// a step of a hold, or a watch.
+// TakeCallbacks removes and returns the request's callbacks. Each runs at most once because it has one owner at a time:
+// a request, a step in a hold, or a goroutine that is polling for the outcome.
 func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -53,29 +53,29 @@ func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
 	return callbacks
 }
 
-// runIfItFits calls a callback that fits the outcome. What a local transaction has rolled back stays so after a commit.
+// runIfItFits calls the callback if it matches the outcome. A local rollback counts even if the run committed.
 func (e *effect) runIfItFits(committed bool) {
 	if undone := !committed || e.rolledBack; undone == e.onRollback {
 		e.callback()
 	}
 }
 
-// RunCallbacks tells callbacks the outcome, in order.
+// RunCallbacks invokes the callbacks in order with the outcome.
 func RunCallbacks(callbacks []hold.Callback, committed bool) {
 	for _, callback := range callbacks {
 		callback(committed)
 	}
 }
 
-// LogPanic, when deferred, recovers from a panic in a callback of the transaction id.
+// LogPanic recovers from a panic in a transaction's callback and logs it. It must be deferred.
 func LogPanic(id string) {
 	if p := recover(); p != nil {
 		log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
 	}
 }
 
-// watches has a channel as a key for each request of this process whose callbacks are pending. It is closed when they
-// have run or were dropped.
+// watches is a set of channels, one per request with pending callbacks. A channel is closed once its callbacks have run
+// or been discarded.
 var watches sync.Map
 
 // WaitForCallbacks waits for the callbacks that are pending now.
@@ -90,7 +90,7 @@ func WaitForCallbacks(ctx context.Context) error {
 	return nil
 }
 
-// inBackground runs callbacks of a service in a goroutine for which WaitForCallbacks waits.
+// inBackground runs a service's callbacks on a goroutine that WaitForCallbacks can wait for.
 func inBackground(id string, run func()) {
 	finished := make(chan struct{})
 	watches.Store(finished, nil)

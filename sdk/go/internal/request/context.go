@@ -9,7 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// key has one of three values in a context: a *Request, outside{} or an *ordinary. Each hides those further out.
+// key is the context key for the transaction state. Its value is a *Request, outside{} or an *ordinary, and the
+// innermost value wins.
 type key struct{}
 
 // outside marks work that the application keeps out of any run.
@@ -17,16 +18,16 @@ type outside struct{}
 
 // ordinary marks an incoming request without a transaction.
 type ordinary struct {
-	runs atomic.Int32 // that its handler has begun, and that are in progress
+	runs atomic.Int32 // the number of runs that the handler currently has in progress
 }
 
-// From returns the request of ctx, or nil.
+// From returns the request in ctx, or nil.
 func From(ctx context.Context) *Request {
 	r, _ := ctx.Value(key{}).(*Request)
 	return r
 }
 
-// Outside returns a context whose work takes no part in any run.
+// Outside returns a context whose work is not part of any run.
 func Outside(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, outside{}) }
 
 // IsOutside reports whether ctx comes from Outside.
@@ -41,7 +42,8 @@ func InTransaction(ctx context.Context) bool {
 	return r != nil && r.Active()
 }
 
-// ForPool returns the request of ctx for a statement on p. It returns nil for work outside a run, and an error if the pool refuses that.
+// ForPool returns the request that a statement on p belongs to. Outside a run, it returns nil, or an error if the
+// statement appears to have lost its context and the pool does not allow that.
 func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 	if r := From(ctx); r != nil || IsOutside(ctx) {
 		return r, nil
@@ -66,7 +68,8 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 		"To find all such places in existing code, wrap the pool with the option concordat.Lenient(), which logs them and lets them commit alone", wire.ErrNoTransaction, wire.JobAdvice)
 }
 
-// RefuseRun checks a statement of a database transaction that was begun outside a run: it must not belong to one.
+// RefuseRun fails the run in ctx, if there is one. Call it for statements on a connection or transaction that was
+// opened outside a run, because they would commit on their own.
 func RefuseRun(ctx context.Context) error {
 	if r := From(ctx); r != nil {
 		return r.Failures.Fail(wire.RollbackOnly("a database transaction or connection was opened without the request's context, and would commit alone; pass the context to BeginTx or Acquire", nil))

@@ -11,7 +11,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Effects is the work of a request that the rollback to a savepoint does not undo. It is safe for concurrent use.
+// Effects records the work of a request that rolling back to a savepoint cannot undo: calls, payloads and callbacks. It
+// is safe for concurrent use.
 type Effects struct {
 	turns    *localtx.Turns
 	failures *wire.Failures
@@ -24,25 +25,25 @@ type Effects struct {
 
 // Summary is what a request has done so far.
 type Summary struct {
-	Receipts []string // of its calls
-	Own      []string // of its prepared branches
+	Receipts []string // the receipts returned by its calls
+	Own      []string // the receipts of its own prepared branches
 	Payloads []wire.Payload
-	Exposed  bool // it has made a call or tried to prepare, so the run may have prepared branches
+	Exposed  bool // it made a call or tried to prepare, so prepared branches may exist
 
 	OnePhase branch.OnePhaseOutcome
 }
 
-// An effect is a call, a payload or a callback. The mutex of Effects guards it.
+// An effect is a call, payload or callback. It is guarded by Effects.mu.
 type effect struct {
-	hasBranches bool // the run would commit something for it
-	rolledBack  bool // a local transaction or savepoint around it was rolled back
+	hasBranches bool // it includes work that commits with the run
+	rolledBack  bool // an enclosing local transaction or savepoint was rolled back
 
-	result      callResult // of a call
-	undelivered error      // why the application has not got the response of that call, or nil
+	result      callResult // set for calls only
+	undelivered error      // why the application did not receive the call's response, or nil
 
 	callback   func()
 	onRollback bool   // the callback comes from AfterRollback
-	goroutine  string // that has added the callback
+	goroutine  string // the goroutine that registered the callback
 }
 
 func (e *effect) wouldCommitAlone() bool { return e.hasBranches && e.rolledBack }
@@ -56,10 +57,10 @@ func (es *Effects) Summary() Summary {
 	return es.sum
 }
 
-// add records an effect, unless the request accepts no more work. note, unless it is nil, updates the summary at the same time.
+// add records an effect if the request still accepts work. If note is not nil, it updates the summary atomically.
 //
-// A context does not say which local transaction its code belongs to, and a transaction may span goroutines. So an effect
-// counts as inside all that are open, which at worst fails a run that could have committed.
+// A context does not identify the enclosing local transaction, and a transaction may span goroutines. An effect is
+// therefore attributed to all open transactions. At worst, this fails a run that could have committed.
 func (es *Effects) add(e *effect, note func(*Summary)) error {
 	es.turns.AwaitCancelled()
 	return es.turns.IfActive(func() error {
@@ -74,7 +75,7 @@ func (es *Effects) add(e *effect, note func(*Summary)) error {
 	})
 }
 
-// AddPayload adds a branch to the Submit.
+// AddPayload adds a payload to be submitted when the run commits.
 func (r *Request) AddPayload(p wire.Payload) error {
 	if r.config.inService() {
 		return errors.New("concordat: only the caller can add a payload; call AddBranch in the function of Client.Transaction")
@@ -85,12 +86,13 @@ func (r *Request) AddPayload(p wire.Payload) error {
 	return r.Effects.add(&effect{hasBranches: true}, func(sum *Summary) { sum.Payloads = append(sum.Payloads, p) })
 }
 
-// addOwn records what has become of a branch that the request has tried to prepare, or to commit in one phase.
+// addOwn records the result of preparing one of the request's branches, or of committing it in one phase.
 func (es *Effects) addOwn(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	// A failed commit leaves no branch. But its Release tells the leader that this database may refuse branches (F3).
+	// A failed one-phase commit leaves no branch, but should still cause a Release, which alerts the leader that this
+	// database may be refusing branches (F3).
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
@@ -121,7 +123,8 @@ func (es *Effects) RollBack(from int, goroutine string) {
 	defer es.mu.Unlock()
 
 	for _, e := range es.list[from:] {
-		// Another goroutine's callback may or may not belong to the transaction. Neither dropping nor running it is surely right.
+		// We cannot tell whether another goroutine's callback belongs to this transaction, so it is unsafe either to
+		// run it or to discard it.
 		if e.callback != nil && !e.rolledBack && e.goroutine != goroutine {
 			es.failures.ForbidSuccess(localtx.Overlap("one was rolled back after another goroutine had called AfterCommit or AfterRollback"))
 		}
@@ -129,8 +132,9 @@ func (es *Effects) RollBack(from int, goroutine string) {
 	}
 }
 
-// failRedirects is called when a request that follows redirects has failed. The application sees one failed call, so the
-// work of the earlier requests must not commit. headers has their receipts headers. It reports whether they had any.
+// failRedirects discards the work behind earlier redirects when the final request fails. The application sees a single
+// failed call, so none of it may commit. headers contains the redirects' receipts headers. The result reports whether
+// there was any such work.
 func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -142,7 +146,7 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 
 		hadWork, e.hasBranches = true, len(e.result.tickets) > 0
 		es.sum.Receipts = slices.DeleteFunc(slices.Clone(es.sum.Receipts), func(receipt string) bool { return slices.Contains(e.result.receipts, receipt) })
-		if e.hasBranches { // other calls may have built on these tickets already
+		if e.hasBranches { // held work cannot be discarded, since other calls may already depend on it
 			es.failures.ForbidSuccess(wire.RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
 				"return the error, or do not follow the redirect", nil))
 		}
@@ -150,7 +154,7 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	return hadWork
 }
 
-// setUndelivered records why the application has not got the responses with these receipts headers. nil takes that back.
+// setUndelivered records why the application did not receive the responses with these headers. A nil cause clears it.
 func (es *Effects) setUndelivered(headers []string, cause error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -162,7 +166,7 @@ func (es *Effects) setUndelivered(headers []string, cause error) {
 	}
 }
 
-// forgetCalls is for a failed request, none of whose calls may commit.
+// forgetCalls discards the calls of a failed request, so that none of them commits.
 func (es *Effects) forgetCalls() {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -179,7 +183,7 @@ func (es *Effects) callsHaveWritten() bool {
 	return es.any(func(e *effect) bool { return e.hasBranches })
 }
 
-// unnoticedCall returns the error that the application has got for a call whose writes would commit, or nil.
+// unnoticedCall returns the error of a call that appeared to fail although its writes would commit, or nil.
 func (es *Effects) unnoticedCall() error {
 	es.mu.Lock()
 	defer es.mu.Unlock()

@@ -11,14 +11,14 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// MaxReceipts is the most branches that a run may have.
+// MaxReceipts is the maximum number of branches in a run.
 const MaxReceipts = 64
 
-// Prepare ends the request's work and prepares its branches. After an error, the branches that are not prepared are
-// rolled back. If Config.OnePhase applies, it commits instead, and Summary.OnePhase overrules its error.
+// Prepare ends the request's work and prepares its branches. After an error, unprepared branches are rolled back. If
+// Config.OnePhase applies, Prepare commits instead, and Summary.OnePhase takes precedence over the returned error.
 func (r *Request) Prepare() error { return r.finish(r.prepare) }
 
-// finish ends the work of a request that has succeeded, and calls keep if nothing forbids its commit.
+// finish ends a successful request's work. If the work may commit, it calls keep to prepare or hold it.
 func (r *Request) finish(keep func() error) error {
 	r.scope.Turns.AwaitStatements()
 	r.scope.Turns.End()
@@ -41,7 +41,7 @@ func (r *Request) finish(keep func() error) error {
 // check returns why the request must not be prepared, or nil.
 func (r *Request) check() error {
 	lost := r.Branches.endWork()
-	// This comes first: a call that has ended has recorded its failure and its effect, and no further one can begin.
+	// Read this before the failures and effects. Once no call is in progress, all calls have recorded their results.
 	callInProgress := r.Calls.inProgress.Load() > 0
 	unnoticed := r.Effects.unnoticedCall()
 
@@ -72,7 +72,7 @@ func (r *Request) check() error {
 	return r.Failures.FailIfFirst(f)
 }
 
-// checkBranchCount keeps the response of a service within the limit of its header.
+// checkBranchCount ensures that a service's receipts fit in its response header.
 func (r *Request) checkBranchCount() error {
 	if r.config.inService() && len(r.Effects.Summary().Receipts)+len(r.Branches.list) > MaxReceipts {
 		return r.Failures.Fail(wire.RollbackOnly(fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil))
@@ -80,8 +80,8 @@ func (r *Request) checkBranchCount() error {
 	return nil
 }
 
-// mayCommitInOnePhase reports whether one branch of the caller is all that the run can have changed (L16).
-// Only a prepared branch can be validated, so a serializable run never does.
+// mayCommitInOnePhase reports whether all of the run's work is in a single local branch (L16). Serializable runs never
+// qualify, because only a prepared branch can be validated.
 func (r *Request) mayCommitInOnePhase() bool {
 	sum := r.Effects.Summary()
 	return r.config.OnePhase && !r.IsSerializable() && len(r.Branches.list) == 1 && !sum.Exposed && len(sum.Payloads) == 0
@@ -99,7 +99,7 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// A service learns the outcome for its callbacks from one of its branches, which must therefore leave a marker.
+	// To run its callbacks, a service polls one branch for the outcome, so that branch must write a marker.
 	if r.config.inService() && r.Effects.hasCallbacks() {
 		r.Branches.toWatch().Watched = true
 	}
@@ -107,7 +107,7 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// Only now is it known in which databases the request itself has written.
+	// Check again, now that we know which databases the request itself wrote to.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}
@@ -126,7 +126,7 @@ func (r *Request) rollback() {
 	hold.DropAll(r.Calls.remotes.Take(), 0)
 }
 
-// Settle commits or rolls back the prepared branches. The agents settle those for which it fails.
+// Settle commits or rolls back the prepared branches. Any that it fails to settle are left to the agents.
 func (r *Request) Settle(commit bool) error {
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
@@ -146,7 +146,7 @@ func (r *Request) Close() {
 		b.Release()
 	}
 
-	// A service that has succeeded has passed its callbacks on. Any other has returned no receipt, so nothing can commit.
+	// A successful request has already handed off its callbacks. Any that remain belong to work that cannot commit.
 	if r.config.inService() {
 		rolledBack(r.ID, r.Effects.TakeCallbacks())
 	}

@@ -10,13 +10,14 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// The requests by the goroutine that runs their handler or function, and their number.
+// claims maps each goroutine that is running a handler or transaction function to its *Request. claimCount is the
+// number of active claims.
 var (
 	claims     sync.Map
 	claimCount atomic.Int32
 )
 
-// ClaimGoroutine says that the calling goroutine works for the request, until release is called.
+// ClaimGoroutine associates the calling goroutine with the request until release is called.
 func (r *Request) ClaimGoroutine() (release func()) {
 	id := localtx.GoroutineID()
 	outer, nested := claims.Swap(id, r)
@@ -32,9 +33,10 @@ func (r *Request) ClaimGoroutine() (release func()) {
 	}
 }
 
-// CheckLostContext returns an error if ctx has no run although its goroutine works for one. The work would commit alone.
-// It is for calls and for pools that are not strict, which accept a context without any mark.
-// Finding the goroutine takes a stack trace, so that is left to unmarked contexts while the process is in a transaction.
+// CheckLostContext returns an error if ctx contains no run although this goroutine is executing one, because the work
+// would then commit on its own. It protects calls and lenient pools, which otherwise accept unmarked contexts.
+//
+// Identifying the goroutine requires a stack trace, so the cheaper checks come first.
 func CheckLostContext(ctx context.Context) error {
 	if claimCount.Load() == 0 || IsOutside(ctx) {
 		return nil

@@ -1,6 +1,7 @@
 package request
 
-// The request of a service that holds ends as a step of its hold. Except for enterHold, these methods need the request's turn.
+// In a holding run, a service's request ends by becoming a step of its hold instead of being prepared. All methods in
+// this file except enterHold require the request lock.
 
 import (
 	"context"
@@ -10,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
-// enterHold gives a request that has just started its hold, if it needs one. After an error, the handler must not run.
+// enterHold attaches a new request to its hold, if it needs one. After an error, the handler must not run.
 func (in *Incoming) enterHold(holder *hold.Holder) error {
 	r := in.request
 	admission, f := holder.Admit(r.config.Run)
@@ -55,8 +56,8 @@ func (in *Incoming) keepCall() error {
 	return in.addStep(readOnly)
 }
 
-// keepFailedCall adds a failed request to its hold, without its writes and callbacks. In "GET gives 404, so POST", the
-// caller relies on what the request has read, so that must stay in the same database transaction as the write.
+// keepFailedCall adds a failed request to its hold, without its writes and callbacks. The caller may rely on what the
+// request read, for example by sending a POST after a GET returned 404, so both must share a database transaction.
 func (in *Incoming) keepFailedCall() error {
 	r := in.request
 	for _, b := range r.Branches.list {
@@ -73,9 +74,10 @@ func (in *Incoming) keepFailedCall() error {
 		return r.Failures.Fail(branch.LostConnection(branch.Final(err)))
 	}
 
-	// A ticket stands for all steps up to its own, so even a read-only one could bring back the writes of an earlier call.
+	// Withhold all downstream tickets. A ticket covers every step up to its own, so even a read-only ticket could
+	// commit the writes of an earlier call.
 	if r.Effects.callsHaveWritten() {
-		r.Calls.unconfirmed.Store(true) // their reads end too
+		r.Calls.unconfirmed.Store(true) // the downstream reads will not be validated either
 		r.Calls.remotes.SetReturned()
 		hold.DropAll(r.Calls.remotes.Take(), r.Remaining())
 		if f := r.scope.Reads.Failure(); f != nil {
@@ -107,7 +109,7 @@ func (in *Incoming) addStep(readOnly bool) error {
 func (in *Incoming) onlyRead() (bool, error) {
 	r := in.request
 	wrote := r.Effects.hasCallbacks()
-	for _, b := range r.Branches.list { // all of them, because each needs the answer for its prepare
+	for _, b := range r.Branches.list { // check every branch, because each needs the answer for its prepare
 		mayHaveWritten, err := b.MayHaveWritten()
 		if err != nil {
 			return false, r.Failures.Fail(b.Lost)
@@ -117,7 +119,7 @@ func (in *Incoming) onlyRead() (bool, error) {
 	return !wrote && !r.Effects.callsHaveWritten(), nil
 }
 
-// takeOverHold makes the work of all steps that of the request with end=prepare, which then ends like any other.
+// takeOverHold transfers the work of all steps to the end=prepare request, which then prepares it like its own work.
 func (in *Incoming) takeOverHold() {
 	r := in.request
 	branches, work, done := r.Branches.hold.TakeOver(r.scope)

@@ -10,24 +10,24 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// HasWrapped says whether this process has wrapped any pool or client.
+// HasWrapped records whether this process has wrapped any pool or client.
 var HasWrapped atomic.Bool
 
-// An Incoming is a request that a service has joined, on its way to the response. It is not safe for concurrent use.
-// Package concordat documents the methods, as those of IncomingRequest.
+// An Incoming is a request whose transaction the service has joined. It is not safe for concurrent use. See
+// concordat.IncomingRequest for the methods.
 type Incoming struct {
 	request      *Request
-	service      string // its name; may be empty
+	service      string // the service's name; may be empty
 	method, path string
 	route        *routeEntry
 	pattern      string
-	failure      *wire.Failure // that the handler had before Finish
+	failure      *wire.Failure // the run's failure before Finish was called, or nil
 
 	kept     keptCall
 	readOnly bool // see wasReadOnly
 
 	releaseGoroutine func()                                       // may be nil
-	endSpan          func(attributes map[string]any, failed bool) // nil once it is called
+	endSpan          func(attributes map[string]any, failed bool) // set to nil after it is called
 	succeeded        bool
 }
 
@@ -51,9 +51,9 @@ func (in *Incoming) shouldWork() bool {
 	return in.route.Incoming == Require || slices.Contains(writingMethods, in.method)
 }
 
-// expectWork is called before respond for a request that should have changed something. It reports whether the request
-// succeeds although the library has seen no work of it. That may be correct, as when a cache had the answer.
-// But in a process that has wrapped nothing, no work can ever take part, so there it vetoes the request.
+// expectWork checks a request that was expected to write, and reports whether it succeeded without using a wrapped pool
+// or making a call. That can be legitimate, for example after a cache hit. If the process has wrapped nothing at all,
+// however, it is misconfigured, and expectWork prevents the request from succeeding. Call it before respond.
 func (in *Incoming) expectWork(status int) (missing bool) {
 	r := in.request
 	if !wire.Succeeded(status) || wire.Moved(status) {
@@ -75,7 +75,7 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 // Matched reports the pattern that the framework's router has matched.
 func (in *Incoming) Matched(pattern string) { in.pattern = pattern }
 
-// isFirstWarning is true once for each topic, method and pattern. Without a pattern, the route of the configuration counts.
+// isFirstWarning returns true once per topic, method and pattern, or per configured route if there is no pattern.
 func (in *Incoming) isFirstWarning(topic string) bool {
 	_, warned := in.route.warned.LoadOrStore([3]string{topic, in.method, in.pattern}, true)
 	return !warned
@@ -90,7 +90,7 @@ func (in *Incoming) warnOfNoWork() {
 		in.method, in.path, in.request.ID)
 }
 
-// Withdraw takes Finish back. status is that of the response.
+// Withdraw rolls back the work that Finish kept. status is the response's actual status.
 func (in *Incoming) Withdraw(status int) Answer {
 	if status >= http.StatusBadRequest || in.wasReadOnly() {
 		return Answer{Status: status, Receipts: in.withdraw(in.failure)}

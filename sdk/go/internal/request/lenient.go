@@ -11,13 +11,13 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// The call stacks that have used a lenient pool without a context. Reading a stack's names is slow, so each is read only
-// once. Several stacks can be one place, because an ORM takes different paths.
+// seenStacks contains the call stacks that have used a lenient pool without a context, so that each is symbolized only
+// once. loggedPlaces contains the resulting call sites. One call site can produce several stacks inside an ORM.
 var seenStacks, loggedPlaces sync.Map
 
 type stack [64]uintptr
 
-// logUnmarkedContext logs once for each place in the application that a strict pool would have refused its statement.
+// logUnmarkedContext logs a statement that a strict pool would have rejected, once per call site.
 func logUnmarkedContext() {
 	var s stack
 	depth := runtime.Callers(0, s[:])
@@ -32,8 +32,8 @@ func logUnmarkedContext() {
 	}
 }
 
-// describePlace lists the calls in the application's own module. The context may have been lost in any of them.
-// A goroutine of a dependency has none, so then it lists all calls.
+// describePlace lists the stack frames in the application's own module, any of which may have dropped the context. If
+// there are none, as on a dependency's goroutine, it lists all frames.
 func describePlace(callers []uintptr) string {
 	var own, all strings.Builder
 	frames := runtime.CallersFrames(callers)

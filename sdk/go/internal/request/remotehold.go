@@ -9,7 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// noteNewHold remembers how to reach the service if the call has begun a hold there. A service lists its own ticket first.
+// noteNewHold records how to reach the service if the call began a hold there. A service lists its own ticket first.
 func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets) {
 	if len(returned) == 0 {
 		return
@@ -19,12 +19,12 @@ func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets)
 	}
 
 	begun := hold.NewRemote(ctx, &cs.sender, returned[0], c.Header, c.EndHold)
-	if !cs.turns.UnlessEnded(func() { cs.remotes.Add(begun) }) { // the response has come too late for the rollback
+	if !cs.turns.UnlessEnded(func() { cs.remotes.Add(begun) }) { // the request ended before this response arrived
 		go hold.DropAll([]*hold.Remote{begun}, 0)
 	}
 }
 
-// prepareRemoteHolds exchanges tickets for receipts.
+// prepareRemoteHolds prepares the holds that this request began, and collects their receipts.
 func (cs *Calls) prepareRemoteHolds() error {
 	holds := cs.remotes.Take()
 	for i, h := range holds {
@@ -34,7 +34,7 @@ func (cs *Calls) prepareRemoteHolds() error {
 		}
 	}
 
-	if cs.inService { // its other tickets belong to holds that other requests have begun
+	if cs.inService { // a service's remaining tickets belong to holds that other requests must end
 		return nil
 	}
 	if f := cs.remotes.CheckDone(); f != nil {

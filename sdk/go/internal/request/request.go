@@ -1,7 +1,9 @@
-// Package request is the work of one handler, or of one run of the caller's function, and decides whether it may commit.
+// Package request tracks the work of one handler, or one run of a transaction function, and decides whether it may
+// commit.
 //
-// A [Request] has [Branches], one in each database, makes [Calls] to other services, and notes the [Effects] that no
-// savepoint undoes. A [Service] begins one for each [Incoming] request that has a valid header and a route that takes part.
+// A [Request] owns its [Branches], one per database, and its [Calls] to other services. Its [Effects] record the work
+// that savepoints cannot undo. A [Service] starts a Request for each [Incoming] request that carries a valid header and
+// targets a route that accepts transactions.
 package request
 
 import (
@@ -18,11 +20,11 @@ import (
 // Config describes a request.
 type Config struct {
 	Run       wire.Run
-	Keys      wire.Keys    // sign its calls
-	Incoming  *wire.Signed // the header that a service has received; nil in a caller
-	Isolation string       // of its branches; may be empty
-	OnePhase  bool         // a caller allows a one-phase commit
-	Test      bool         // test mode: branches are ordinary transactions, and calls take no part
+	Keys      wire.Keys    // the keys for signing calls
+	Incoming  *wire.Signed // the header that the service received; nil in a caller
+	Isolation string       // the branches' isolation level; may be empty
+	OnePhase  bool         // whether the caller allows a one-phase commit
+	Test      bool         // test mode: branches are ordinary transactions, and calls carry no header
 
 	InjectTrace func(context.Context, http.Header) // adds the trace context to a call; may be nil
 }
@@ -37,7 +39,7 @@ type Request struct {
 	Failures *wire.Failures
 
 	config   Config
-	scope    *localtx.Scope // what the other parts know about it
+	scope    *localtx.Scope // the lower layers' view of this request
 	deadline deadline
 	cancel   func()
 	unwatch  func() bool
@@ -78,8 +80,8 @@ func Start(ctx context.Context, config Config) *Request {
 
 func (c Config) inService() bool { return c.Incoming != nil }
 
-// writeMayFollow reports whether the request's caller can still base a write on what the request has read.
-// A serializable run cannot commit after any read that has ended, so it needs no report of them.
+// writeMayFollow reports whether the caller could still base a write on this request's reads. It is false in a
+// serializable run, which cannot commit anyway once a branch that read has ended.
 func (r *Request) writeMayFollow() bool {
 	return r.config.inService() && r.config.Run.End == "" && !r.Failures.RunHasFailed() && !r.IsSerializable()
 }
@@ -90,17 +92,17 @@ func (r *Request) Context() context.Context { return r.scope.Ctx }
 // Remaining returns the time until the timeout.
 func (r *Request) Remaining() time.Duration { return r.deadline.remaining() }
 
-// Active reports whether the request has not ended. It may have failed.
+// Active reports whether the request is still open, even if it has failed.
 func (r *Request) Active() bool { return r.scope.Turns.Active() }
 
 // Err returns why the request accepts no more work, or nil.
 func (r *Request) Err() error { return r.scope.Turns.Err() }
 
-// AskedToHold reports whether the request's run has the option hold, as far as this process knows.
+// AskedToHold reports whether the run uses the hold option, as far as this process knows.
 func (r *Request) AskedToHold() bool { return r.config.Run.Hold }
 
-// SetRollbackOnly fails the request on behalf of the application. An earlier failure stays: the application has
-// probably only reacted to it, and a conflict must still lead to a retry.
+// SetRollbackOnly fails the request on the application's behalf. An earlier failure is kept, because the application is
+// probably just reacting to it, and a conflict must still trigger a retry.
 func (r *Request) SetRollbackOnly(message string, cause error) error {
 	if r.Failures.Failure() != nil {
 		return nil
@@ -111,7 +113,7 @@ func (r *Request) SetRollbackOnly(message string, cause error) error {
 	})
 }
 
-// deadline is the timeout of a request, which a route or a hold may bring forward.
+// deadline is the time at which a request times out. A route or hold may move it earlier.
 type deadline struct {
 	mu sync.Mutex
 	at time.Time
@@ -123,7 +125,7 @@ func (d *deadline) remaining() time.Duration {
 	return time.Until(d.at)
 }
 
-// limit reports whether it has brought the deadline forward.
+// limit moves the deadline to the given time if that is earlier, and reports whether it did.
 func (d *deadline) limit(to time.Time) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

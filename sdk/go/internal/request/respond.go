@@ -10,15 +10,15 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// keptCall is what a request of a holding run has left for its caller.
+// keptCall is the result of a request that became a step in a hold.
 type keptCall struct {
 	tickets  wire.Tickets
 	readOnly bool
-	withdraw func() // undoes its step; nil if it has none
+	withdraw func() // undoes the step; nil if no step was added
 }
 
-// respond ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but
-// its work cannot commit, it also returns the error that must replace the response.
+// respond ends a service's request and returns the value of the receipts header. If the handler succeeded but its work
+// cannot commit, it also returns the error that must replace the response.
 func (in *Incoming) respond(status int) (string, error) {
 	r := in.request
 	r.Failures.HandlerReturned()
@@ -48,8 +48,8 @@ func (in *Incoming) respond(status int) (string, error) {
 	return in.successResponse(), nil
 }
 
-// wasReadOnly reports whether respond has found nothing to commit, so that a rollback loses nothing. After a failed
-// handler it knows that only for status 500, which stands for an error that the framework may still answer with a success.
+// wasReadOnly reports whether respond found nothing to commit, so that a rollback loses nothing. For a failed handler,
+// this is determined only for status 500, which adapters pass when the framework may still send a successful status.
 func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failures.Failure() == nil }
 
 // prepareHold is like respond for a request with end=prepare, which has no handler.
@@ -60,7 +60,7 @@ func (in *Incoming) prepareHold() (string, error) {
 		return in.prepareAndWatch()
 	})
 	if err != nil {
-		// The caller has seen the calls succeed, so it cannot go on without them as after a failed call.
+		// Fail the whole run. The caller saw these calls succeed, so it must not continue without their work.
 		f := cmp.Or(r.Failures.Failure(), wire.RollbackOnly("the work of this transaction's calls could not be prepared", err))
 		return in.failedResponse(f), f
 	}
@@ -80,7 +80,7 @@ func (in *Incoming) prepareAndWatch() error {
 	return nil
 }
 
-// endFailed ends a request whose handler has failed. None of its writes remain.
+// endFailed ends a request whose handler failed, and rolls back its writes.
 func (in *Incoming) endFailed(status int) {
 	r := in.request
 	stillWorking := r.scope.Turns.StopAdmitting() || r.Calls.inProgress.Load() > 0
@@ -97,7 +97,7 @@ func (in *Incoming) endFailed(status int) {
 	}
 }
 
-// failedBeforeWriting is like onlyRead for a failed request, whose run may go on even if a connection is lost.
+// failedBeforeWriting is like onlyRead, for a failed request. Here, a lost connection does not fail the run.
 func (in *Incoming) failedBeforeWriting() bool {
 	r := in.request
 	if r.Failures.Failure() != nil || r.Context().Err() != nil || r.Effects.hasCallbacks() || r.Effects.callsHaveWritten() {
@@ -114,8 +114,7 @@ func (in *Incoming) failedBeforeWriting() bool {
 	})
 }
 
-// withdraw takes back a successful respond whose header was not sent, and returns the header of a failed request.
-// f may be nil.
+// withdraw undoes a successful respond whose header was never sent, and returns a failure header. f may be nil.
 func (in *Incoming) withdraw(f *wire.Failure) string {
 	r := in.request
 	r.scope.Turns.End()

@@ -17,17 +17,17 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 )
 
-// Mode says what a route does with its callers' transactions. With the zero value, it refuses them.
+// Mode controls how a route treats incoming transactions. The zero value refuses them.
 type Mode int
 
-// Package concordat documents the modes, as the values of Incoming.
+// See concordat.Incoming for the meaning of each mode.
 const (
 	Accept Mode = iota + 1
 	Require
 	Ignore
 )
 
-// A Route has the options for some requests of a service. Package concordat documents its fields.
+// A Route contains the options for a group of requests. See concordat.Route for the fields.
 type Route struct {
 	Incoming    Mode
 	Isolation   sql.IsolationLevel
@@ -37,7 +37,7 @@ type Route struct {
 
 func (route Route) takesPart() bool { return route.Incoming == Accept || route.Incoming == Require }
 
-// apply gives a request the options of the route. Each middleware that the request passes calls it.
+// apply applies the route's options to a request. It is called by every middleware that the request passes through.
 func (route Route) apply(r *Request) error {
 	if err := r.Branches.RaiseIsolation(branch.LevelName(route.Isolation)); err != nil {
 		return err
@@ -57,17 +57,17 @@ func (route Route) apply(r *Request) error {
 	})
 }
 
-// routeEntry is a route of the configuration.
+// routeEntry is a configured route.
 type routeEntry struct {
-	http.Handler // so that a ServeMux can find it; it is never served
+	http.Handler // embedded only so that a ServeMux can store the entry; never called
 	Route
 	warned sync.Map // see Incoming.isFirstWarning
 }
 
-// ambiguousPath is the route of a path that routers read in different ways. It refuses transactions.
+// ambiguousPath is the route for paths that routers interpret differently. It refuses transactions.
 var ambiguousPath = &routeEntry{}
 
-// whyNot explains the refusal of a route that takes no part.
+// whyNot returns the error that explains why the route refuses transactions.
 func (e *routeEntry) whyNot(method, path string) error {
 	if e == ambiguousPath {
 		return fmt.Errorf(`routers disagree about the path %s, so its route is unknown; send it without "%%2F", "/./" and "/../"`, path)
@@ -75,14 +75,14 @@ func (e *routeEntry) whyNot(method, path string) error {
 	return fmt.Errorf("%s %s takes no part in transactions; name it in ServiceConfig.Routes with Incoming: concordat.Accept, or call it as outside work if it may commit alone", method, path)
 }
 
-// neverMatches finds the patterns that a ServeMux accepts, but that would silently apply to no request: those with a
-// host, or with a wildcard of another router.
+// neverMatches detects patterns that ServeMux accepts, but that would silently match nothing here: patterns with a
+// host, or with another router's wildcard syntax.
 var neverMatches = regexp.MustCompile(`^[^/]*[^/\s]/|/[:*]`)
 
 // router finds the route of a request.
 type router struct {
 	fallback *routeEntry
-	routes   *http.ServeMux // of *routeEntry; nil if there are none
+	routes   *http.ServeMux // its handlers are *routeEntry values; nil if there are no routes
 }
 
 func newRouter(config ServiceConfig) (*router, error) {
@@ -114,11 +114,11 @@ func newRouter(config ServiceConfig) (*router, error) {
 	return s, nil
 }
 
-// route finds the options of a request. Routers disagree about unusual paths, and a caller must not use that to reach a
-// route that takes no part, or to evade one that requires a transaction. So if two readings of the path have different options,
-// neither is trusted.
+// route finds the options for a request. Routers disagree about unusual paths, which a caller could exploit to join on
+// an unlisted route, or to bypass a route that requires a transaction. If two interpretations of the path lead to
+// different options, the transaction is therefore refused.
 func (s *router) route(method, escapedPath string, inTransaction bool) *routeEntry {
-	// Some routers, such as gin, take %2F for a slash. Not all resolve "." and "..".
+	// Some routers, such as gin, treat %2F as a slash, and only some resolve "." and "..".
 	decoded, _ := url.PathUnescape(escapedPath)
 	if inTransaction && slices.ContainsFunc(strings.Split(decoded, "/"), isDotSegment) {
 		return ambiguousPath
@@ -139,7 +139,7 @@ func (s *router) route(method, escapedPath string, inTransaction bool) *routeEnt
 
 func isDotSegment(segment string) bool { return segment == "." || segment == ".." }
 
-// match ignores a doubled slash, and a trailing one unless a pattern names just that.
+// match looks up a path, ignoring repeated slashes. A trailing slash matters only if a pattern explicitly includes it.
 func (s *router) match(method, escapedPath string) *routeEntry {
 	find := func(escaped string) (*routeEntry, string, bool) {
 		unescaped, _ := url.PathUnescape(escaped)

@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// ServiceConfig configures a Service. Package concordat documents its fields.
+// ServiceConfig configures a Service. See concordat.ServiceConfig for the fields.
 type ServiceConfig struct {
 	Name        string
 	MaxHolds    *int
@@ -27,8 +27,7 @@ func (c ServiceConfig) takesPart() bool {
 	return c.Default.takesPart() || slices.ContainsFunc(slices.Collect(maps.Values(c.Routes)), Route.takesPart)
 }
 
-// Joined is what an adapter needs of a request that takes part in a transaction. Package concordat documents the methods, as
-// those of IncomingRequest.
+// Joined is an adapter's interface to a request in a transaction. See concordat.IncomingRequest for the methods.
 type Joined interface {
 	Matched(pattern string)
 	Finish(status int) Answer
@@ -45,7 +44,7 @@ type Service struct {
 	tracer wire.Tracer
 }
 
-// NewService returns an error for an invalid option.
+// NewService validates the configuration and returns a Service.
 func NewService(config ServiceConfig) (_ *Service, err error) {
 	s := &Service{name: config.Name, tracer: wire.OrNoTracer(config.Tracer)}
 	if s.keys, err = wire.LoadKeys(config.SigningKeys); err != nil {
@@ -64,21 +63,21 @@ func NewService(config ServiceConfig) (_ *Service, err error) {
 	return s, nil
 }
 
-// Drain begins no more holds, and waits for the present ones. If ctx ends first, it rolls them back.
+// Drain refuses new holds and waits for the open ones to end. If ctx ends first, it rolls them back.
 func (s *Service) Drain(ctx context.Context) error { return s.holder.Drain(ctx) }
 
-// An Answer tells an adapter what to respond. Package concordat documents its fields.
+// An Answer is the response that an adapter must send. See concordat.Answer for the fields.
 type Answer struct {
 	Status   int
 	Receipts string
 	Err      error
 }
 
-// newAnswer returns an answer with the given status, or with that of err.
+// newAnswer returns an Answer. If err is not nil, it determines the status.
 func newAnswer(status int, receipts string, err error) *Answer {
 	switch {
 	case err == nil:
-	case errors.Is(err, wire.ErrRollbackOnly): // even if a conflict has caused it
+	case errors.Is(err, wire.ErrRollbackOnly): // checked first, because it may wrap a conflict
 		status = http.StatusInternalServerError
 	case errors.Is(err, wire.ErrConflict), errors.Is(err, wire.ErrSecondCall):
 		status = http.StatusConflict
@@ -90,12 +89,12 @@ func newAnswer(status int, receipts string, err error) *Answer {
 	return &Answer{status, receipts, err}
 }
 
-// Join verifies the header of a request, and begins to serve it. Package concordat documents the results.
+// Join verifies a request's header and joins its transaction. See concordat.Service.Join for the results.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, Joined, *Answer) {
 	transaction := headers[wire.TransactionName]
 
-	// A context has a run only if it was passed on: by an adapter further out, or by code that calls a handler directly.
-	// Treating the latter as an ordinary request would commit its work alone.
+	// The context already contains a run if an outer adapter joined it, or if code in a run calls the handler directly.
+	// Treating that as an ordinary request would commit its work outside the transaction.
 	if outer := From(ctx); outer != nil && (len(transaction) == 0 || serves(outer, transaction)) {
 		if outer.config.Test {
 			return s.joinTest(ctx, outer, method, path)
@@ -117,7 +116,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	}
 
 	switch {
-	case run.End == "" && !route.takesPart(): // the end of a hold belongs to the routes that have accepted its calls
+	case run.End == "" && !route.takesPart(): // ending a hold is allowed on any route, since its calls were accepted
 		return ctx, nil, Refusal(route.whyNot(method, path))
 	case err != nil:
 		return ctx, nil, Refusal(err)
@@ -135,7 +134,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 	err = in.enterHold(s.holder)
 	if err == nil && run.End == "" {
-		_ = route.apply(r) // its statements and Finish report the error
+		_ = route.apply(r) // the request's statements and Finish report the error
 		in.releaseGoroutine = r.ClaimGoroutine()
 		return r.Context(), in, nil
 	}
@@ -144,7 +143,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	switch {
 	case errors.Is(err, hold.ErrBusy):
 		return ctx, nil, &Answer{http.StatusTooManyRequests, signed.SignResponse("busy"), err}
-	case run.End == wire.Prepare: // it reports the error of Admit too
+	case run.End == wire.Prepare: // prepareHold also reports any error from enterHold
 		receipts, err := in.prepareHold()
 		in.succeeded = err == nil
 		return ctx, nil, newAnswer(http.StatusOK, receipts, err)
@@ -152,12 +151,12 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	return ctx, nil, newAnswer(0, in.Finish(http.StatusInternalServerError).Receipts, err)
 }
 
-// serves reports whether r was begun for these values of the transaction header.
+// serves reports whether r was started for this transaction header.
 func serves(r *Request, transaction []string) bool {
 	return r.config.Incoming != nil && slices.Equal(transaction, []string{r.config.Incoming.Value})
 }
 
-// joinAgain applies the keys and the route of this service to a request that is in a run already.
+// joinAgain applies this service's keys and route options to a request that is already in a run.
 func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 	route := s.router.route(method, path, true)
 

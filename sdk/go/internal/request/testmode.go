@@ -9,11 +9,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// TestMode says whether this process has made a test client. Its services then need no key, its pools no supported database,
-// and its routes no transaction. A real transaction still fails without a key or a supported database.
+// TestMode records whether this process has created a test client. If so, services need no key, pools may use any
+// database, and Require routes accept ordinary requests. Real transactions still need a key and a supported database.
 var TestMode atomic.Bool
 
-// joinTest is Join for a request that a test makes inside a run in test mode. The handler works in that run itself (L13).
+// joinTest implements Join for a request made inside a test-mode run. The handler shares that run's connections (L13).
 func (s *Service) joinTest(ctx context.Context, run *Request, method, path string) (context.Context, Joined, *Answer) {
 	route := s.router.route(method, path, true)
 	switch {
@@ -33,7 +33,7 @@ func (s *Service) joinTest(ctx context.Context, run *Request, method, path strin
 	return ctx, &requestFromTest{run, countChanges(run)}, nil
 }
 
-// requestFromTest has nothing to prepare. It only keeps the work of a failed handler from committing.
+// requestFromTest implements Joined in test mode. It prepares nothing, and only stops failed work from committing.
 type requestFromTest struct {
 	run           *Request
 	changesBefore int

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// A CallLog records the calls of one request, for the report of a rollback (L14) and the advice after a second call (L3).
-// No outcome depends on it. It is safe for concurrent use.
+// A CallLog records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors
+// (L3). It is purely diagnostic, and never affects the outcome. It is safe for concurrent use.
 type CallLog struct {
 	mu    sync.Mutex
 	calls []LoggedCall
@@ -48,7 +48,7 @@ func (l *CallLog) Calls() []LoggedCall {
 	return slices.Clone(l.calls)
 }
 
-// Service returns the name in the response, or else the host.
+// Service returns the service name from the response, or else the host.
 func (c LoggedCall) Service() string { return cmp.Or(c.response.Service, c.host) }
 
 // Duration returns how long the call took, or has taken so far.
@@ -56,7 +56,7 @@ func (c LoggedCall) Duration() time.Duration { return cmp.Or(c.ended, time.Now()
 
 func (c LoggedCall) inProgress() bool { return c.ended.IsZero() }
 
-// lostResponse reports whether the service may have done work of which the sender has heard nothing.
+// lostResponse reports whether the response was lost, so the service may have done work that we do not know of.
 func (c LoggedCall) lostResponse() bool {
 	return !c.inProgress() && c.response.Value == "" && (c.Status == 0 || Reply{Status: c.Status}.IsOutage())
 }
@@ -74,10 +74,10 @@ func users(calls []LoggedCall, participant string) (found []LoggedCall) {
 	return found
 }
 
-// OwnWork is what a CallLog cannot know about its request.
+// OwnWork contains the facts about a request that its CallLog does not record.
 type OwnWork struct{ InCaller, AskedToHold, UsedPool bool }
 
-// AdviceAfterSecondCall returns the remedy for the second call that a response reports, or "" if the log does not show its cause.
+// AdviceAfterSecondCall returns advice for a reported second-call failure, or "" if the log does not reveal its cause.
 func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string {
 	calls := l.Calls()
 	i := slices.IndexFunc(calls, func(c LoggedCall) bool { return c.response.Value == "failed second-call "+participant })
@@ -116,8 +116,8 @@ func (l *CallLog) AdviceAfterProtectedRead(participant string) string {
 	return adviceForPair(calls[0].response, calls[len(calls)-1].response)
 }
 
-// adviceForPair returns the remedy for two calls that have used one database. Two names prove that it is shared only
-// if both are leaves: other services may have called the same third one, and a hold cures that.
+// adviceForPair returns advice for two calls that used one database. Different service names prove that they share it
+// only if both are leaves, which made no calls. Otherwise both may have called a third service, and a hold would help.
 func adviceForPair(first, second Response) string {
 	if first.Leaf && second.Leaf && first.Service != second.Service {
 		return "The services " + first.Service + " and " + second.Service + " use the same database, and a hold cannot join them" + adviceIndependent

@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// The kinds of failures.
+// The kinds of failure that prevent a run from committing.
 var (
 	ErrConflict       = errors.New("concordat: conflict")
 	ErrSecondCall     = errors.New("concordat: second call")
@@ -13,7 +13,7 @@ var (
 	ErrRollbackOnly   = errors.New("concordat: rollback-only")
 )
 
-// The other kinds of errors. Package concordat documents all kinds.
+// The remaining sentinel errors. All of them are documented in package concordat.
 var (
 	ErrNoTransaction    = errors.New("concordat: no transaction")
 	ErrAborted          = errors.New("concordat: aborted")
@@ -22,16 +22,16 @@ var (
 	ErrNotFound         = errors.New("concordat: not found")
 )
 
-// JobAdvice is part of every error and warning that a background job can get.
+// JobAdvice is included in every error and warning that a background job can encounter.
 const JobAdvice = "For a background job, use concordat.AfterCommit or a job queue in the database, because the request's rows are not visible before the commit; " +
 	"only the queue survives a crash (see docs/guides/job-queues.md). Use concordat.Outside only for work that needs none of those rows and may commit alone"
 
-// Error is why a whole transaction, or a request to the cluster, has failed. Package concordat turns it into its own Error,
-// and documents the fields.
+// Error describes the failure of a transaction or of a request to the cluster. Package concordat converts it to
+// concordat.Error, which documents the fields.
 type Error struct {
 	ID, Reason, Participant, Message string
 
-	Kind   error // may be nil
+	Kind   error // the matching sentinel error, or nil
 	Causes []error
 }
 
@@ -76,7 +76,7 @@ func (e *Error) Because(cause error) *Error {
 	return e
 }
 
-// AlreadyCommitted returns the error for a chosen id that is used up.
+// AlreadyCommitted returns the error for a chosen id that has already committed.
 func AlreadyCommitted(id string) error {
 	return &Error{ID: id, Message: "another call has committed it", Kind: ErrAlreadyCommitted}
 }

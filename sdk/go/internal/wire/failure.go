@@ -5,13 +5,13 @@ import (
 	"strings"
 )
 
-// A later kind takes precedence over an earlier one. words has their names in a header.
+// kinds lists the kinds of failure in increasing precedence, and words contains their names in headers.
 var (
 	kinds = []error{ErrConflict, ErrSecondCall, ErrMissingReceipt, ErrRollbackOnly}
 	words = []string{"conflict", "second-call", "missing-receipt", "rollback-only"}
 )
 
-// The kinds of conflicts, as a header names them.
+// The kinds of conflict, as they appear in headers.
 const (
 	LockTimeout   = "lock-timeout"
 	Deadlock      = "deadlock"
@@ -26,19 +26,20 @@ var conflictMessages = map[string]string{
 	LostHold:      "a service has lost its hold on the transaction's earlier calls",
 }
 
-// Failure is why a run cannot commit.
+// Failure describes why a run cannot commit.
 type Failure struct {
 	Kind     error
 	Conflict string // the kind of conflict, if it is known
 	Message  string
 	Cause    error // may be nil
 
-	// Either may say where it has happened. A pool may learn its participant only after the rollback.
+	// At names the participant in which the failure occurred. If it is empty, Pool may supply the name, which a pool
+	// sometimes learns only after the rollback.
 	At   string
 	Pool interface{ ParticipantName() string }
 }
 
-// Participant returns where the failure has happened, or "".
+// Participant returns the participant in which the failure occurred, or "".
 func (f *Failure) Participant() string {
 	if f.At == "" && f.Pool != nil {
 		return f.Pool.ParticipantName()
@@ -59,12 +60,12 @@ func (f *Failure) Is(target error) bool { return target == f.Kind }
 
 func (f *Failure) Unwrap() error { return f.Cause }
 
-// RollbackOnly returns a failure of that kind.
+// RollbackOnly returns a failure of kind ErrRollbackOnly.
 func RollbackOnly(message string, cause error) *Failure {
 	return &Failure{Kind: ErrRollbackOnly, Message: message, Cause: cause}
 }
 
-// Conflict returns a failure for a kind of conflict, which may be unknown.
+// Conflict returns a failure of kind ErrConflict. An unrecognized kind yields a generic conflict.
 func Conflict(kind string, cause error) *Failure {
 	message, known := conflictMessages[kind]
 	if !known {
@@ -73,13 +74,13 @@ func Conflict(kind string, cause error) *Failure {
 	return &Failure{Kind: ErrConflict, Conflict: kind, Message: message, Cause: cause}
 }
 
-// HoldLost returns the conflict of a service that no longer has the work of earlier calls.
+// HoldLost returns the conflict for a service that has lost the work of earlier calls.
 func HoldLost(message string, cause error) *Failure {
 	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
 }
 
-// ForLaterWork returns the error that refuses further work after f. It omits the database's error for a conflict:
-// a handler that retries its local transaction after a serialization failure would otherwise loop until the timeout.
+// ForLaterWork returns the error for work attempted after f. For a conflict, it omits the database error. Otherwise, a
+// handler that retries its local transaction on serialization failures would loop until the timeout.
 func (f *Failure) ForLaterWork() *Failure {
 	if f.Kind != ErrConflict || f.Cause == nil {
 		return f
@@ -98,7 +99,7 @@ func (f *Failure) outranks(other *Failure) bool {
 	return slices.Index(kinds, f.Kind) > slices.Index(kinds, other.Kind)
 }
 
-// Response returns the header that passes the failure on to the sender of a request.
+// Response returns the response header that reports the failure to the caller.
 func (f *Failure) Response() Response {
 	value := "failed " + words[slices.Index(kinds, f.Kind)] + " "
 	if f.Kind == ErrSecondCall {

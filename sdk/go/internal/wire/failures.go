@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// Failures collects the failures of one request, and keeps the one that takes precedence. All parts that work for the
-// request share it, so none of them needs to know the request. It is safe for concurrent use.
+// Failures records a request's failures, and keeps the one with the highest precedence. The lower layers share it, so
+// they do not depend on the request itself. It is safe for concurrent use.
 type Failures struct {
 	failed      chan struct{}
 	unavailable atomic.Bool
@@ -15,10 +15,10 @@ type Failures struct {
 	mu              sync.Mutex
 	failure         *Failure
 	veto            *Failure // becomes the failure if the application reports success
-	handlerWasClean bool     // it has returned, and there was no failure then
+	handlerWasClean bool     // the handler returned before any failure was recorded
 }
 
-// NestedFunctionFailed is the message of the failure that a nested transaction function leaves if it fails.
+// NestedFunctionFailed is the failure message recorded when a nested transaction function fails.
 const NestedFunctionFailed = "the function of a nested transaction failed"
 
 // NewFailures returns an empty collection.
@@ -31,8 +31,8 @@ func (fs *Failures) Failure() *Failure {
 	return fs.failure
 }
 
-// Overriding returns the failure that takes precedence over own, which the caller's function has returned, or nil.
-// That of a nested function adds nothing to an error of the outer one.
+// Overriding returns the failure to report instead of own, the transaction function's error, or nil if there is none. A
+// failure that only records a nested function's error does not override own.
 func (fs *Failures) Overriding(own error) *Failure {
 	f := fs.Failure()
 	if f != nil && f.Message == NestedFunctionFailed && own != nil {
@@ -41,7 +41,7 @@ func (fs *Failures) Overriding(own error) *Failure {
 	return f
 }
 
-// Failed returns a channel that the first failure closes.
+// Failed returns a channel that is closed on the first failure.
 func (fs *Failures) Failed() <-chan struct{} { return fs.failed }
 
 // Fail records f unless there is a failure that takes precedence, and returns f.
@@ -58,7 +58,7 @@ func (fs *Failures) Fail(f *Failure) error {
 	return f
 }
 
-// FailIfFirst records f unless there is any failure, and returns the one that counts.
+// FailIfFirst records f unless the request has already failed, and returns the recorded failure.
 func (fs *Failures) FailIfFirst(f *Failure) error {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
@@ -70,37 +70,37 @@ func (fs *Failures) FailIfFirst(f *Failure) error {
 	return fs.failure
 }
 
-// ForbidSuccess records a failure that counts only if the application does not fail by itself.
+// ForbidSuccess records a failure that takes effect only if the application reports success.
 func (fs *Failures) ForbidSuccess(f *Failure) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	fs.veto = cmp.Or(fs.veto, f)
 }
 
-// Veto returns the first failure of ForbidSuccess, or nil.
+// Veto returns the first failure passed to ForbidSuccess, or nil.
 func (fs *Failures) Veto() *Failure {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	return fs.veto
 }
 
-// HandlerReturned says that later failures do not come from the handler of a service.
+// HandlerReturned records that the service's handler has returned. See RunHasFailed.
 func (fs *Failures) HandlerReturned() {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	fs.handlerWasClean = fs.failure == nil
 }
 
-// RunHasFailed reports whether there is a failure that the request's caller is sure to get. One from after the handler has
-// returned may still be withdrawn.
+// RunHasFailed reports whether the caller is certain to receive a failure. A failure recorded after the handler
+// returned does not count, because the response may still be withdrawn.
 func (fs *Failures) RunHasFailed() bool {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	return fs.failure != nil && !fs.handlerWasClean
 }
 
-// MarkUnavailable records that a database or service could not take part in the request or its calls. That is no failure
-// of the run, because the application may do without it. It tells an outage from a declined payment in the report (L14).
+// MarkUnavailable records that a database or service was unable to take part. This does not fail the run, because the
+// application may continue without it. It lets the report distinguish an outage from a business error (L14).
 func (fs *Failures) MarkUnavailable() { fs.unavailable.Store(true) }
 
 // Unavailable reports whether MarkUnavailable was called.

@@ -6,18 +6,18 @@ import (
 	"strings"
 )
 
-// valid reports whether s has least to most characters, each an ASCII letter, a digit or one of extra.
-// A name that passes is safe in a SQL literal.
+// valid reports whether the length of s is between least and most, and s contains only ASCII letters, digits and
+// characters from extra. Valid names are safe to embed in SQL literals.
 func valid(s string, least, most int, extra string) bool {
 	return least <= len(s) && len(s) <= most && !strings.ContainsFunc(s, func(c rune) bool {
 		return !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || strings.ContainsRune(extra, c))
 	})
 }
 
-// ValidID reports whether id has the form of a transaction's id.
+// ValidID reports whether id is a well-formed transaction id.
 func ValidID(id string) bool { return valid(id, 1, 48, "._-") && strings.Trim(id, ".") != "" }
 
-// ValidParticipant reports whether name has the form of a participant's name.
+// ValidParticipant reports whether name is a well-formed participant name.
 func ValidParticipant(name string) bool {
 	return valid(name, 1, 64, "-") && name == strings.ToLower(name)
 }
@@ -29,7 +29,7 @@ type Receipt struct {
 	Qualifier   string
 }
 
-// ParseReceipt reports whether text is a valid receipt of the run ID:RUN.
+// ParseReceipt parses a receipt, and reports whether it is valid and belongs to run, given as ID:RUN.
 func ParseReceipt(text, run string) (Receipt, bool) {
 	participant, branch, _ := strings.Cut(text, "=")
 	qualifier, ofThisRun := strings.CutPrefix(branch, run+":")
@@ -44,7 +44,7 @@ func (r Receipt) Branch() string { return r.Run + ":" + r.Qualifier }
 
 func (r Receipt) String() string { return r.Participant + "=" + r.Branch() }
 
-// Payload is a branch that its participant prepares.
+// Payload is the work of a submitted branch, which its participant executes and prepares.
 type Payload struct {
 	Participant string          `json:"participant"`
 	Payload     json.RawMessage `json:"payload"`
@@ -59,7 +59,7 @@ func Participants(receipts []string) (names []string) {
 	return names
 }
 
-// Random returns n unpredictable characters of [a-z2-7].
+// Random returns n cryptographically random characters from [a-z2-7].
 func Random(n int) string {
 	const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
 

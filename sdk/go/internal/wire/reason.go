@@ -2,7 +2,7 @@ package wire
 
 import "strings"
 
-// maxReason is the most characters that a service can put into its caller's error.
+// maxReason is the maximum length of a reason, which limits how much text a service can add to its caller's error.
 const maxReason = 1000
 
 var (
@@ -11,7 +11,7 @@ var (
 	reasonDecoder = strings.NewReplacer("%25", "%", "%2C", ",", "%3B", ";")
 )
 
-// Printable makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length.
+// Printable sanitizes text for headers, logs and terminals by reducing it to one bounded line of printable ASCII.
 func Printable(text string) string {
 	isGap := func(c rune) bool { return c <= ' ' || c > '~' }
 	text = strings.Join(strings.FieldsFunc(text, isGap), " ")
@@ -19,12 +19,12 @@ func Printable(text string) string {
 	return strings.TrimSpace(text[:min(len(text), maxReason)])
 }
 
-// Refusal returns the header of a service that has not joined. It has no signature, because the service may lack the key.
+// Refusal returns the header with which a service refuses to join. It is unsigned, since the service may lack the key.
 func Refusal(reason string) string {
 	return Response{Value: refused, Reason: reason}.String()
 }
 
-// ParseRefusal is the inverse of Refusal. Anyone can send one, so nothing but its reason is read.
+// ParseRefusal is the inverse of Refusal. Anyone can forge a refusal, so only its reason is used.
 func ParseRefusal(values []string) (reason string, ok bool) {
 	if len(values) != 1 {
 		return "", false

@@ -8,14 +8,14 @@ import (
 	"slices"
 )
 
-// Try is one request of a call. Package concordat documents its fields.
+// Try contains the instructions for sending a call once. See concordat.Try for the fields.
 type Try struct {
 	Header        http.Header
 	KeepBody      bool
 	NewConnection bool
 }
 
-// Reply is the response to a Try. Package concordat documents its fields.
+// Reply is the response to a Try. See concordat.Reply for the fields.
 type Reply struct {
 	Status        int
 	Receipts      []string
@@ -24,7 +24,7 @@ type Reply struct {
 	ConnectFailed bool
 }
 
-// A SendFunc is an adapter's way to send one try.
+// A SendFunc sends one request through an adapter's client.
 type SendFunc func(context.Context, Try) Reply
 
 // IsRefusal reports whether the service has refused to join.
@@ -33,12 +33,13 @@ func (reply Reply) IsRefusal() bool {
 	return refused && reply.Status == http.StatusForbidden
 }
 
-// IsOutage reports whether the service could not take part. Status 500 does not say that: many services decline with it.
+// IsOutage reports whether the service was unable to take part. Status 500 is excluded, because many services use it
+// for business errors.
 func (reply Reply) IsOutage() bool {
 	return reply.IsRefusal() || slices.Contains([]int{http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout}, reply.Status)
 }
 
-// describe returns the target, the status, and the service's reason. Without a reason, the start of the body may explain.
+// describe returns the target, the status and the service's reason, or the start of the body if there is no reason.
 func (reply Reply) describe(reason string) string {
 	if reason != "" {
 		return reply.Source() + ": " + reason
@@ -49,7 +50,7 @@ func (reply Reply) describe(reason string) string {
 	return Printable(reply.target() + ": " + reply.Describe())
 }
 
-// Source returns the target and the status. It leaves the body to the application.
+// Source returns the target and status without consuming the body.
 func (reply Reply) Source() string { return fmt.Sprint(reply.target(), ": ", reply.Status) }
 
 func (reply Reply) target() string { return cmp.Or(reply.Target, "the service") }
@@ -57,7 +58,7 @@ func (reply Reply) target() string { return cmp.Or(reply.Target, "the service") 
 // Succeeded reports whether the work of a response with this status may commit.
 func Succeeded(status int) bool { return 0 < status && status < http.StatusBadRequest }
 
-// Moved reports whether a status says that nothing was done, and that the request belongs elsewhere.
+// Moved reports whether the status is a redirect that implies no work was done. 302 and 303 often follow a write.
 func Moved(status int) bool {
 	return status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 }

@@ -6,25 +6,25 @@ import (
 	"strings"
 )
 
-// Response is what a response header says.
+// Response is a parsed Concordat-Receipts header.
 type Response struct {
 	Value       string   // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
 	Reads       []string // the participants in which protected reads have ended
-	Participant string   // where a failure has happened
-	Reason      string   // of a failure or refusal; only for people to read
+	Participant string   // the participant in which a failure occurred
+	Reason      string   // a human-readable explanation of a failure or refusal
 	Tickets     Tickets
-	ReadOnly    bool // the tickets stand for no new writes
+	ReadOnly    bool // the work behind the tickets includes no new writes
 	Unavailable bool // a database or service could not take part in the request or its calls
 
-	Serializable bool // the receipts and tickets cover all that the request has read, and their branches are validated
+	Serializable bool // the receipts and tickets cover all reads, which will therefore be validated
 
-	Service string // the name of the service that answers; may be empty
-	Leaf    bool   // that service has made no call, and has used at most one pool
+	Service string // the name of the responding service; may be empty
+	Leaf    bool   // that service made no calls and used at most one pool
 
 	Malformed bool // Reads or Tickets could not be parsed
 }
 
-// Union appends the items that a list of receipts or participants does not have yet.
+// Union appends the items that are not already in list.
 func Union(list, items []string) []string {
 	for _, item := range items {
 		if !slices.Contains(list, item) {
@@ -42,7 +42,7 @@ func ReceiptList(receipts []string) string {
 	return strconv.Itoa(len(receipts)) + " " + strings.Join(receipts, " ")
 }
 
-// Receipts is the inverse of ReceiptList. All receipts must be of the run ID:RUN.
+// Receipts is the inverse of ReceiptList. It fails unless every receipt belongs to run, given as ID:RUN.
 func (r Response) Receipts(run string) (receipts []string, ok bool) {
 	receipts = strings.Split(r.Value, " ")[1:]
 	for _, receipt := range receipts {

@@ -1,7 +1,7 @@
 package wire
 
-// The remedy for a second call depends on why it was not served by a hold. A request that was not asked to hold cannot tell
-// which service has made the first call, so its advice has both cases. A [CallLog] often can.
+// The advice for a second call depends on why no hold was used. A service that was not asked to hold cannot tell which
+// service received the first call, so AdviceHold covers both cases. The sender's [CallLog] can often be more specific.
 const (
 	AdviceHold = "If both calls go to one service, set the option hold on the caller's transaction (in Go: concordat.WithHold); " +
 		"every service on the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not help" + adviceIndependent
@@ -22,17 +22,17 @@ const (
 		"; only if they share no rows and the transaction is not serializable, " +
 		"declare both independent, with the route's option independent (in Go: Route.Independent; in a caller, call concordat.Independent first)"
 
-	riskOfIndependence = "can lose updates" // the suite in test/sdk requires these words in the advice of every library
+	riskOfIndependence = "can lose updates" // test/sdk requires this exact wording in every library
 )
 
-// SecondCall returns a failure of that kind. advice is the one of the constants above that fits the request.
+// SecondCall returns a failure of kind ErrSecondCall, with advice such as one of the constants above.
 func SecondCall(participant, problem, advice string) *Failure {
 	return &Failure{Kind: ErrSecondCall, At: participant, Message: "participant " + participant + " " + problem + ". " + advice}
 }
 
-// Describe adds the response that has caused a failure to its message.
+// Describe appends a description of the response that caused the failure to its message.
 func (f *Failure) Describe(reply Reply, reason string) *Failure {
-	if f.Kind == ErrSecondCall { // it has its advice already, which the reason would repeat or contradict
+	if f.Kind == ErrSecondCall { // omit the reason, which would repeat or contradict the advice in the message
 		f.Message += " (" + reply.Source() + ")"
 	} else {
 		f.Message += " (" + reply.describe(reason) + ")"

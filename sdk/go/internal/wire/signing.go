@@ -1,5 +1,5 @@
-// Package wire has what callers and services tell each other and the application: names, signed headers, tickets,
-// failures and errors. It opens no connection. sdk/testdata/headers.json has test vectors.
+// Package wire defines the names, signed headers and tickets that callers and services exchange, and the failures and
+// errors that they report. It performs no network I/O. See sdk/testdata/headers.json for test vectors.
 package wire
 
 import (
@@ -20,7 +20,7 @@ import (
 const (
 	TransactionName = "Concordat-Transaction"
 	RunName         = "Concordat-Run"      // for a load balancer to hash
-	ReceiptsName    = "Concordat-Receipts" // of a response
+	ReceiptsName    = "Concordat-Receipts" // sent in responses
 )
 
 // The ways to end a hold.
@@ -30,25 +30,25 @@ const (
 )
 
 const (
-	// KeysVariable has the signing keys, unless the application passes them.
+	// KeysVariable is the environment variable that supplies the signing keys if the application passes none.
 	KeysVariable = "CONCORDAT_SIGNING_KEYS"
 	// MaxTimeout is the longest timeout of a run.
 	MaxTimeout = time.Minute
 
 	refused      = "refused"
-	clockSkew    = 30 * time.Second // tolerated between a caller and a service
+	clockSkew    = 30 * time.Second // the tolerated difference between a caller's and a service's clocks
 	minKeyLength = 32
-	maxItems     = 64 // of a list
+	maxItems     = 64 // the maximum length of a list in a header
 
-	// Each direction has its own prefix, so that a signature for one is useless for the other.
+	// Each direction has its own prefix, so that a request signature cannot be used for a response, or vice versa.
 	requestPrefix  = "concordat-request\n"
 	responsePrefix = "concordat-response\n"
 )
 
-// Keys are signing keys. The first signs requests, and each verifies them.
+// Keys are signing keys. Requests are signed with the first key, and verified against all of them.
 type Keys []string
 
-// LoadKeys checks the given keys, or else those of the environment. Having none is no error.
+// LoadKeys validates the given keys or, if there are none, the keys in the environment. The result may be empty.
 func LoadKeys(given []string) (Keys, error) {
 	if value := strings.TrimSpace(os.Getenv(KeysVariable)); len(given) == 0 && value != "" {
 		given = strings.Split(value, ",")
@@ -76,16 +76,16 @@ func verify(key, message, signature string) bool {
 	return hmac.Equal([]byte(sign(key, message)), []byte(signature))
 }
 
-// Run is what a request header says.
+// Run is a parsed Concordat-Transaction header.
 type Run struct {
 	ID, Run     string
-	Timeout     time.Duration // the time that is left
+	Timeout     time.Duration // the run's remaining time
 	LockTimeout time.Duration
-	Expires     time.Time // by the caller's clock
+	Expires     time.Time // when the run ends, according to the caller's clock
 
-	NoRedirect bool // the sender's client could follow a redirect unseen; this library never sends it
+	NoRedirect bool // the sender might follow a redirect without seeing its receipts; Go never sets this
 
-	Serializable bool // the caller has asked for a transaction that is serializable across databases (L17)
+	Serializable bool // the caller requested serializability across databases (L17)
 
 	Hold    bool // the service is asked to hold its branches
 	Tickets Tickets
@@ -95,16 +95,14 @@ type Run struct {
 // Name returns ID:RUN.
 func (r Run) Name() string { return r.ID + ":" + r.Run }
 
-// Signed is a request header with a valid signature. It signs and verifies the response to that one request.
+// Signed is a request header with a valid signature. Response signatures are derived from it, so a response cannot be
+// replayed for a different request.
 type Signed struct {
 	Method, Value  string
 	key, signature string
 }
 
-// Sign returns the header for one call with this HTTP method. There must be a key.
-//
-// The signature omits the URL and the body, because gateways rewrite them. It covers the method, so that a header
-// which a gateway has copied to a subrequest, usually a GET, is not valid there.
+// Sign returns the header for one call with the given HTTP method. keys must not be empty.
 func (keys Keys) Sign(method string, run Run) Signed {
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
 		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
@@ -122,11 +120,11 @@ func (keys Keys) Sign(method string, run Run) Signed {
 	return Signed{method, text + ";sig=" + signature, keys[0], signature}
 }
 
-// requestMessage includes the method, so that the header of a POST is useless in a gateway's GET subrequest.
-// It leaves out the URL, which gateways rewrite.
+// requestMessage returns the text to sign. It includes the method, so that a gateway cannot reuse a POST's header in a
+// GET subrequest. It omits the URL and the body, because gateways rewrite them.
 func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
 
-// Verify checks the values of a request header. Its errors are for the sender, who may be a stranger.
+// Verify verifies and parses a request header. Its errors are returned to the sender, which may be untrusted.
 func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Signed, error) {
 	if len(keys) == 0 {
 		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
@@ -147,7 +145,7 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 		return Run{}, Signed{}, errors.New("the header Concordat-Transaction is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
 	}
 
-	// A header can be replayed by anyone who has seen it. So it works only for about as long as its run can last.
+	// Anyone who has seen a header can replay it, so it is valid only for about as long as its run can last.
 	validFrom, validUntil := run.Expires.Add(-MaxTimeout-clockSkew), run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {
 		return Run{}, Signed{}, fmt.Errorf("the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and service differ by less than %v", clockSkew)
@@ -157,7 +155,7 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 	return run, Signed{method, values[0], keys[signer], signature}, nil
 }
 
-// parameters has the values of each ";name=value" of a header.
+// parameters maps the name of each ";name=value" parameter in a header to its values.
 type parameters map[string][]string
 
 func split(text string) (value string, _ parameters) {
@@ -186,7 +184,7 @@ func parse(text string) (run Run, ok bool) {
 	ok = ValidID(run.ID) && valid(run.Run, 8, 15, "") && len(parameters["call"]) == 1 && valid(parameters["call"][0], 16, 16, "")
 
 	number := func(name string, most int64) int64 {
-		n, err := strconv.ParseUint(strings.Join(parameters[name], ","), 10, 63) // fails unless there is one value
+		n, err := strconv.ParseUint(strings.Join(parameters[name], ","), 10, 63) // fails unless there is exactly one value
 		ok = ok && err == nil && 1 <= n && int64(n) <= most
 		return int64(n)
 	}
@@ -221,12 +219,12 @@ func (s Signed) VerifyResponse(values []string) string {
 	return text
 }
 
-// Millis formats a timeout for a header or a routine. It rounds up, so that the caller is the first to reach it.
+// Millis formats a timeout for a header or stored routine. It rounds up, so that the caller times out first.
 func Millis(d time.Duration) string {
 	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
 }
 
-// WithoutRun returns a copy of a call's headers without those of a run, which a proxy may have copied from its own request.
+// WithoutRun returns a copy of the headers without Concordat's, which a proxy may have copied from its own request.
 func WithoutRun(headers http.Header) http.Header {
 	if headers == nil {
 		return http.Header{}

@@ -5,16 +5,17 @@ import (
 	"strings"
 )
 
-// The states of a ticket that names no step.
+// The states that a ticket can carry instead of a step.
 const (
 	Busy = "busy" // the service is waiting for the call that carries this ticket
-	Done = "done" // its hold is prepared
+	Done = "done" // the service has prepared its hold
 )
 
-// A Ticket stands for the work that a service holds: everything up to the end of one call, its step.
+// A Ticket represents the work that a service holds open, up to and including one call. Step identifies that call, and
+// Holder identifies the replica that served it.
 type Ticket struct {
-	Name         string // of the service
-	Holder, Step string // empty if it has a State
+	Name         string // the service's name
+	Holder, Step string // empty if State is set
 	State        string // Busy, Done or empty
 }
 
@@ -38,7 +39,7 @@ func parseTicket(text string) (Ticket, bool) {
 	return Ticket{Name: name, Holder: holder, Step: step}, ValidServiceName(name) && valid(holder, 16, 16, "") && valid(step, 16, 16, "")
 }
 
-// Tickets has at most one ticket for each service. A value is never changed, so it can be shared.
+// Tickets contains at most one ticket per service. It is never modified in place, so it is safe to share.
 type Tickets []Ticket
 
 func (ts Tickets) index(name string) int {
@@ -53,7 +54,7 @@ func (ts Tickets) Find(name string) (Ticket, bool) {
 	return Ticket{}, false
 }
 
-// With returns a copy in which each of newer replaces the ticket of its service, or else is appended.
+// With returns a copy that includes the newer tickets, replacing any older tickets from the same services.
 func (ts Tickets) With(newer ...Ticket) Tickets {
 	ts = slices.Clone(ts)
 	for _, t := range newer {

@@ -5,7 +5,7 @@ import (
 	"net/http"
 )
 
-// A Tracer records spans, and passes them on in headers. Package concordat documents its methods.
+// A Tracer records spans and propagates them in headers. See concordat.Tracer for the methods.
 type Tracer interface {
 	Start(ctx context.Context, name string, incoming http.Header) (_ context.Context, end func(attributes map[string]any, failed bool))
 	Inject(ctx context.Context, outgoing http.Header)
@@ -19,7 +19,7 @@ func (noTracer) Start(ctx context.Context, _ string, _ http.Header) (context.Con
 
 func (noTracer) Inject(context.Context, http.Header) {}
 
-// OrNoTracer replaces nil by a tracer that does nothing.
+// OrNoTracer returns t, or a no-op tracer if t is nil.
 func OrNoTracer(t Tracer) Tracer {
 	if t == nil {
 		return noTracer{}

@@ -17,7 +17,8 @@ import (
 var errRedirectRejected = errors.New("the HTTP client has discarded a redirect without following it. To stop at a redirect, " +
 	"return http.ErrUseLastResponse from CheckRedirect, and make concordat.Transport the outermost transport")
 
-// watchedBody notices when a call fails for the application after the transport has counted its response.
+// watchedBody detects errors that reach the application after the transport has already accepted the response's
+// receipts. The application considers such a call failed, so its writes must not commit.
 type watchedBody struct {
 	io.ReadCloser
 	redirect    bool
@@ -47,8 +48,9 @@ func (b *watchedBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Close tells a rejected redirect from one that the application gets. A transport never learns what CheckRedirect has
-// returned. But if the client closes the body itself, it either follows the redirect next, or returns an error.
+// Close detects rejected redirects. A transport never sees the result of CheckRedirect, but if http.Client closes the
+// body itself, it is about to either follow the redirect or return an error. Close assumes an error, and the next call
+// clears it if the redirect is followed.
 func (b *watchedBody) Close() error {
 	if first := !b.closed.Swap(true); first && b.redirect && insideClientDo() {
 		b.undelivered(errRedirectRejected)

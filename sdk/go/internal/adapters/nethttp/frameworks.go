@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 )
 
-// WatchHandler lets the adapter of a framework report a handler's failure. Package concordat documents it.
+// WatchHandler lets a framework adapter report a handler's failure. See concordat.WatchHandler.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	outcome, ok := ctx.Value(handlerOutcomeKey{}).(*handlerOutcome)
 	if !ok {
@@ -23,10 +23,10 @@ func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	return func() { outcome.failed.Store(true) }
 }
 
-// handlerOutcome is what an adapter has seen of a handler.
+// handlerOutcome records what a framework adapter has reported about a handler.
 type handlerOutcome struct {
 	watched, failed atomic.Bool
-	pattern         atomic.Value // a string, once it is watched
+	pattern         atomic.Value // the route pattern as a string; set by WatchHandler
 }
 
 type handlerOutcomeKey struct{}
@@ -34,11 +34,12 @@ type handlerOutcomeKey struct{}
 var errHiddenFailures = errors.New("concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; " +
 	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e) with Echo 4. Echo 5 is not supported")
 
-// A closure is named after the function into which it was inlined, so its file must be matched too.
+// frameworkCode matches stack frames from gin and Echo. It is also applied to file names, because an inlined closure
+// takes the name of the function into which it was inlined.
 var frameworkCode = regexp.MustCompile(`github\.com/(gin-gonic/gin|labstack/echo)[./@]`)
 
-// lacksAdapter is called while a handler writes its status. It reports whether gin or Echo is between the middleware and
-// that handler, although no adapter watches it. Only the call stack shows that, and a request with an adapter never looks.
+// lacksAdapter reports whether the handler runs under gin or Echo without the matching adapter. It inspects the call
+// stack, so it must be called while the handler is writing its status. Requests with an adapter skip the inspection.
 func (o *handlerOutcome) lacksAdapter() bool {
 	if o.watched.Load() {
 		return false

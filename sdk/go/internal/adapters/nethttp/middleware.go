@@ -1,4 +1,4 @@
-// Package nethttp is the adapter for net/http: the middleware of a service, and the transport of a client.
+// Package nethttp is the net/http adapter. It provides the server middleware and the client transport.
 package nethttp
 
 import (
@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Middleware joins the transactions of a service's callers. Package concordat documents it.
+// Middleware joins the transactions of a service's callers. See concordat.Service.Middleware.
 func Middleware(s *request.Service, next http.Handler) http.Handler {
 	inFiber := isFiberAdaptor(next)
 
@@ -34,8 +34,8 @@ func Middleware(s *request.Service, next http.Handler) http.Handler {
 	})
 }
 
-// forHandler returns a copy of a request with another context, and without the transaction header. If the handler passed
-// that on, as a reverse proxy does, the next service would prepare work that nobody commits.
+// forHandler returns a copy of the request with a new context and without the transaction header. If the handler
+// forwarded that header, as a reverse proxy does, the next service would prepare work that is never committed.
 func forHandler(ctx context.Context, req *http.Request) *http.Request {
 	inner := req.WithContext(ctx)
 	if req.Header[wire.TransactionName] != nil {
@@ -45,8 +45,8 @@ func forHandler(ctx context.Context, req *http.Request) *http.Request {
 	return inner
 }
 
-// serveWith calls a handler with a copy of the request. Code further out reads what the handler sets in it: metrics use the
-// pattern, and the server deletes the files of the form.
+// serveWith calls the handler with inner, and then copies two fields back to the original request. Outer metrics
+// middleware reads Pattern, and the server needs MultipartForm to delete temporary files.
 func serveWith(next http.Handler, w http.ResponseWriter, req, inner *http.Request) {
 	defer func() {
 		if inner.Pattern != req.Pattern || inner.MultipartForm != req.MultipartForm {
@@ -57,7 +57,7 @@ func serveWith(next http.Handler, w http.ResponseWriter, req, inner *http.Reques
 }
 
 func writeAnswer(w http.ResponseWriter, req *http.Request, answer *request.Answer) {
-	// A sender that is still writing its body would see a broken connection instead of the advice to try again.
+	// Drain the body. A client that is still uploading would otherwise see a broken connection, and not resend.
 	if tryAgain := answer.Status == http.StatusMisdirectedRequest || answer.Status == http.StatusTooManyRequests; tryAgain && req.Body != nil {
 		_, _ = io.Copy(io.Discard, req.Body)
 	}
@@ -72,13 +72,13 @@ func writeAnswer(w http.ResponseWriter, req *http.Request, answer *request.Answe
 	http.Error(w, answer.Err.Error(), answer.Status)
 }
 
-// setReceipts also keeps caches from storing the response, which may show data that never commits.
+// setReceipts sets the receipts header and disables caching, since the response may contain data that never commits.
 func setReceipts(header http.Header, receipts string) {
 	header.Set(wire.ReceiptsName, receipts)
 	header.Set("Cache-Control", "no-store")
 }
 
-// effectiveStatus returns 500 for a failure of the gRPC protocol, which has status 200 and reports in a header or trailer.
+// effectiveStatus maps a gRPC failure to 500. gRPC responds with 200, and reports errors in a header or trailer.
 func effectiveStatus(status int, header http.Header) int {
 	for _, name := range []string{"Grpc-Status", http.TrailerPrefix + "Grpc-Status", http.TrailerPrefix + "grpc-status"} {
 		if code := header.Get(name); code != "" && code != "0" {

@@ -15,36 +15,36 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// maxBuffered is how much of a response the middleware buffers.
+// maxBuffered is the maximum number of response bytes that the middleware buffers.
 const maxBuffered = 1 << 20
 
 type responseState int
 
 const (
-	buffering responseState = iota // the handler runs, and nothing has been sent
-	implicit                       // it has returned without writing, and the request was finished as a success
-	passing                        // writes go to the client
+	buffering responseState = iota // the handler is running, and nothing has been sent
+	implicit                       // the handler returned without writing, which was treated as success
+	passing                        // writes go directly to the client
 )
 
-// bufferedResponse keeps a response back until the request is prepared.
+// bufferedResponse holds back a response until the request is prepared, because the receipts travel in a header.
 type bufferedResponse struct {
 	http.ResponseWriter
 	incoming request.Joined
-	inner    *http.Request   // that the handler has got
-	ctx      context.Context // of the handler
-	client   context.Context // ends when the client is gone
+	inner    *http.Request   // the request passed to the handler
+	ctx      context.Context // the handler's context
+	client   context.Context // cancelled when the client disconnects
 	state    responseState
 
 	outcome   handlerOutcome
-	unwatched bool // the framework could hide a failure of the handler
+	unwatched bool // whether the framework lacks an adapter, and so could hide a handler's failure
 
-	before http.Header // as the handler found it
-	header http.Header // when the handler set the status
+	before http.Header // the headers before the handler ran
+	header http.Header // the headers when the handler set the status
 	status int
 	body   []byte
-	err    error // that has replaced the response
+	err    error // the error that replaced the response, or nil
 
-	cancelLog func() bool // stops the logging of an error that no response could carry; may be nil
+	cancelLog func() bool // cancels the deferred logging of an error that could not be sent; may be nil
 }
 
 func (b *bufferedResponse) WriteHeader(status int) {
@@ -52,15 +52,15 @@ func (b *bufferedResponse) WriteHeader(status int) {
 	case b.status != 0:
 	case status < 200 && status != http.StatusSwitchingProtocols:
 		b.ResponseWriter.WriteHeader(status)
-	case b.state == passing: // the answer to a panic
+	case b.state == passing: // an outer middleware is responding to a panic
 		b.status = status
 		b.ResponseWriter.WriteHeader(status)
-	case b.state == implicit: // the framework renders the handler's error
+	case b.state == implicit: // the framework is rendering the handler's error
 		b.status, b.header = status, b.Header().Clone()
 		b.send(b.incoming.Withdraw(status))
 	default:
 		b.status, b.header = status, b.Header().Clone()
-		// A router redirects with these before any of its middlewares runs.
+		// Routers send these redirects before running any middleware, so a missing adapter proves nothing.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
@@ -102,7 +102,7 @@ func (b *bufferedResponse) handlerReturned() {
 	}
 }
 
-// finish ends the request and sends the response, unless that has happened.
+// finish ends the request and sends the response. It does nothing if the request has already ended.
 func (b *bufferedResponse) finish() {
 	if b.state == buffering {
 		b.WriteHeader(http.StatusOK)
@@ -110,7 +110,7 @@ func (b *bufferedResponse) finish() {
 	}
 }
 
-// answer ends the request. Its work may commit only if both the status and the framework say that it has succeeded.
+// answer ends the request. The work may commit only if both the status and the framework indicate success.
 func (b *bufferedResponse) answer(status int) request.Answer {
 	ofFramework, _ := b.outcome.pattern.Load().(string)
 	b.incoming.Matched(cmp.Or(b.inner.Pattern, ofFramework))
@@ -123,7 +123,8 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 		return b.incoming.Withdraw(status)
 
 	case b.unwatched:
-		_ = request.From(b.ctx).SetRollbackOnly("the framework could hide a failure", errHiddenFailures) // fails only if the request has ended, and so cannot commit anyway
+		// This fails only if the request has ended, in which case it cannot commit anyway.
+		_ = request.From(b.ctx).SetRollbackOnly("the framework could hide a failure", errHiddenFailures)
 		answer := b.incoming.Finish(http.StatusInternalServerError)
 		answer.Err = errHiddenFailures
 		return answer
@@ -131,9 +132,9 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 	return b.incoming.Finish(status)
 }
 
-// finishImplicitly ends a request whose handler has written nothing. In net/http that means status 200. But in Echo the
-// handler may have returned an error, which is rendered after the middleware. So this prepares, but writes no status:
-// a later one still reaches the caller, and WriteHeader then withdraws the receipts.
+// finishImplicitly ends a request whose handler wrote nothing. In net/http, that implies status 200. In Echo, however,
+// the handler may have returned an error that is rendered after the middleware returns. The work is therefore prepared
+// without writing a status. If a status follows, WriteHeader withdraws the receipts.
 func (b *bufferedResponse) finishImplicitly() {
 	answer := b.answer(http.StatusOK)
 	if answer.Err != nil && !insideEcho(b.ResponseWriter) {
@@ -143,7 +144,7 @@ func (b *bufferedResponse) finishImplicitly() {
 	}
 
 	if err := answer.Err; err != nil {
-		// Writing this error would hide the handler's own. If none follows, the header alone fails the run.
+		// Writing this error would mask the handler's own. If the handler has none, the header still fails the run.
 		answer = b.incoming.Withdraw(http.StatusOK)
 		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
@@ -151,7 +152,7 @@ func (b *bufferedResponse) finishImplicitly() {
 	b.state = implicit
 }
 
-// insideEcho recognizes Echo's Response by its hooks. The answer only decides which of two errors the caller gets.
+// insideEcho recognizes Echo's Response by its hook methods. This only affects which error the caller receives.
 func insideEcho(w http.ResponseWriter) bool {
 	switch w := w.(type) {
 	case interface {
@@ -165,7 +166,7 @@ func insideEcho(w http.ResponseWriter) bool {
 	return false
 }
 
-// send passes on what was buffered, or else the error.
+// send writes the buffered response, or the answer's error if there is one.
 func (b *bufferedResponse) send(answer request.Answer) {
 	b.state, b.err = passing, answer.Err
 	if b.cancelLog != nil {
@@ -185,7 +186,8 @@ func (b *bufferedResponse) send(answer request.Answer) {
 	maps.Copy(header, b.header)
 	setReceipts(header, answer.Receipts)
 	for name, values := range later {
-		if strings.HasPrefix(name, http.TrailerPrefix) { // HTTP/1.1 must know of trailers before it chooses the encoding
+		if strings.HasPrefix(name, http.TrailerPrefix) {
+			// HTTP/1.1 must know about trailers before it chooses the transfer encoding.
 			header[name] = values
 		}
 	}
@@ -202,7 +204,7 @@ func (b *bufferedResponse) send(answer request.Answer) {
 	}
 }
 
-// close also runs after a panic, which a middleware further out may answer.
+// close releases the request. It also runs after a panic, to which an outer middleware may then respond.
 func (b *bufferedResponse) close() {
 	b.incoming.Close()
 	if b.state != buffering {
@@ -210,8 +212,8 @@ func (b *bufferedResponse) close() {
 	}
 	b.state, b.status = passing, 0
 
-	// That answer may even have status 200, and "none" would then tell the caller that all is well. Without the header,
-	// an error status is a failed call, and any other fails the run.
+	// The response to a panic could have status 200, and the value "none" would then tell the caller that all is well.
+	// Omit the header instead, so that an error status means a failed call and any other status fails the run.
 	b.Header().Del(wire.ReceiptsName)
 	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.incoming.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {

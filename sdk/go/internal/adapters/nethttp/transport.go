@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Transport passes the run of a request's context on to services. Package concordat documents it.
+// Transport propagates the run in a request's context to services. See concordat.Transport.
 func Transport(base http.RoundTripper) http.RoundTripper {
 	request.HasWrapped.Store(true)
 	return &transport{base}
@@ -63,14 +63,14 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 
 var defaultPorts = map[string]string{"http": "80", "https": "443"}
 
-// origin returns the scheme, host and port of a URL, for a comparison.
+// origin returns a URL's scheme, host and port in a comparable form.
 func origin(u *url.URL) [3]string {
 	return [3]string{u.Scheme, strings.ToLower(u.Hostname()), cmp.Or(u.Port(), defaultPorts[u.Scheme])}
 }
 
 func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != http.NoBody }
 
-// httpCall sends one request of the application, perhaps several times.
+// httpCall sends one application request, and resends it if the library asks.
 type httpCall struct {
 	next     http.RoundTripper
 	req      *http.Request
@@ -99,8 +99,8 @@ func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
 
 	c.resp, c.err = c.next.RoundTrip(req)
 
-	// The request after a redirect finds the earlier ones through this field. The base transport may have left it empty,
-	// or may have replaced the URL, as service discovery does.
+	// After a redirect, the next request finds its predecessors through resp.Request. Set it, because the base
+	// transport may have left it nil, or rewritten the URL for service discovery.
 	if redirects := c.resp != nil && c.resp.StatusCode/100 == 3; redirects && request.InTransaction(ctx) {
 		c.resp.Request = req
 	}
@@ -121,7 +121,7 @@ func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 		return original, nil
 	}
 
-	stop := context.AfterFunc(ctx, func() { original.Close() }) // interrupts the reading of a pipe
+	stop := context.AfterFunc(ctx, func() { original.Close() }) // unblocks a read from a pipe
 	content, err := io.ReadAll(original)
 	if stop() {
 		original.Close()
@@ -136,10 +136,10 @@ func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 
 // holdEnder returns a function that sends OPTIONS to the URL of a request.
 func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, wire.Try) wire.Reply {
-	if first.URL == nil { // next rejects the request
+	if first.URL == nil { // the base transport will reject the request
 		return nil
 	}
-	target, host := *first.URL, first.Host // the application may reuse its request
+	target, host := *first.URL, first.Host // copied, because the application may reuse its request
 
 	return func(ctx context.Context, try wire.Try) wire.Reply {
 		req := &http.Request{
@@ -166,20 +166,20 @@ func reply(req *http.Request, resp *http.Response, err error) wire.Reply {
 	}
 }
 
-// readAndClose returns the start of a body. Reading a short one to its end keeps the connection usable.
+// readAndClose returns the first 2 KiB of the body. Draining a short body lets the connection be reused.
 func readAndClose(resp *http.Response) []byte {
 	defer resp.Body.Close()
 	start, _ := io.ReadAll(io.LimitReader(resp.Body, 2048))
 	return start
 }
 
-// describeRequest names a request in an error. It leaves out the user and the query of the URL, which may be secret.
+// describeRequest formats a request for error messages, omitting the user info and query, which may be secret.
 func describeRequest(req *http.Request) string {
 	public := url.URL{Scheme: req.URL.Scheme, Host: req.URL.Host, Path: req.URL.Path, RawPath: req.URL.RawPath}
 	return req.Method + " " + public.String()
 }
 
-// describe consumes a response that the application will not get.
+// describe formats a response for error messages. It may consume the body.
 func describe(resp *http.Response) string {
 	text := resp.Status
 	if resp.StatusCode >= http.StatusBadRequest && resp.Header.Get("Content-Encoding") == "" {

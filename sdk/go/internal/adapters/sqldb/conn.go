@@ -14,25 +14,27 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// conn is a connection of a wrapped pool. In a run, it sends statements to the branch. Otherwise it borrows a real
-// connection from its first statement until database/sql puts it back, so a sql.Conn keeps its session.
+// conn is the driver connection of a wrapped pool. Inside a run, it sends statements to the request's branch. Outside a
+// run, it borrows a real connection from the application's pool on first use. It keeps that connection until
+// database/sql returns the conn to its pool, so that a sql.Conn stays on one session.
 type conn struct {
 	*connector
-	loans int // how often database/sql has put it back
+	loans int // the number of times that database/sql has returned this conn to its pool
 
 	held          *session
-	usedOutside   bool    // a statement has run on held
-	markedOutside bool    // one of them had an Outside context
-	tx            *sql.Tx // on held
-	txOutside     bool    // tx was begun with an Outside context
+	usedOutside   bool    // whether a statement has run on held, the borrowed connection
+	markedOutside bool    // whether a statement had an Outside context
+	tx            *sql.Tx // the open transaction on held, or nil
+	txOutside     bool    // whether tx began with an Outside context
 
-	request   *request.Request // in which it was last used, or nil
-	handle    *localtx.Handle  // in that request
-	savepoint *localtx.Tx      // the transaction, in a run
-	byText    bool             // the statement BEGIN has begun it
+	request   *request.Request // the request that last used this conn, or nil
+	handle    *localtx.Handle  // this conn's identity within that request
+	savepoint *localtx.Tx      // the open local transaction inside a run, or nil
+	byText    bool             // whether savepoint was started by a BEGIN statement
 }
 
-// route returns the request that a statement belongs to, or nil. A transaction decides for its statements.
+// route returns the request that a statement belongs to, or nil. Within a transaction, the request was fixed by BeginTx
+// and does not depend on ctx.
 func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	switch {
 	case c.savepoint != nil:
@@ -43,7 +45,7 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		return nil, request.RefuseRun(ctx)
 	}
 
-	// A sql.Conn promises one session, but work inside and outside a run uses two.
+	// A sql.Conn guarantees a single session, but work inside and outside a run uses different sessions.
 	const problem = "a sql.Conn was used both inside and outside the transaction, and would lose the state of its session, such as a schema or role; " +
 		"take one connection inside the transaction, and another for other work"
 
@@ -51,10 +53,10 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		if request.IsOutside(ctx) {
 			return nil, c.request.Failures.Fail(wire.RollbackOnly(problem, nil))
 		}
-		return c.request, nil // a deferred reset often has another context, and must still reach this session
+		return c.request, nil // a deferred reset often uses another context, but must reach this session
 	}
 
-	// The same holds for work outside a run. Refusing its reset as a lost context would leave a tenant or a lock in the pool.
+	// Outside a run, a reset may also use another context. Rejecting it would leave a tenant or lock in the pool.
 	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
 	case request.From(ctx) != nil:
@@ -87,7 +89,8 @@ func (c *conn) outside(ctx context.Context, f func(target) error) error {
 	case c.held != nil:
 		return f(c.held.Conn)
 	}
-	// A retry of database/sql only gets a new conn, so this loop must get past the idle connections that have broken.
+	// Skip broken idle connections here. A retry by database/sql would only replace this wrapper, and would not get
+	// past them.
 	for stale := -1; ; stale-- {
 		held, err := c.db.Conn(ctx)
 		if err != nil {
@@ -143,11 +146,11 @@ func (c *conn) putBack(discard bool) {
 	}
 }
 
-// ResetSession is left to the application's pool. With this method, database/sql keeps the connection after a
-// cancelled transaction.
+// ResetSession does nothing, because the application's pool resets the real connections. Implementing it makes
+// database/sql keep the connection after a cancelled transaction.
 func (c *conn) ResetSession(context.Context) error { return nil }
 
-// CheckNamedValue leaves the arguments to the real driver.
+// CheckNamedValue accepts all arguments, and leaves their conversion to the real driver.
 func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
 
 func arguments(named []driver.NamedValue) []any {
@@ -162,7 +165,7 @@ func arguments(named []driver.NamedValue) []any {
 
 func (c *conn) Ping(ctx context.Context) error {
 	if r := request.From(ctx); r != nil && r.Branches.HasConnection(ctx, &c.pool) {
-		return nil // the pool may have no second connection
+		return nil // a real ping needs a second connection, which may not be available
 	}
 	return c.outside(ctx, func(target) error { return c.held.PingContext(ctx) })
 }
@@ -246,7 +249,7 @@ func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (resu
 
 func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (driver.Rows, error) {
 	if strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
-		ctx = request.Outside(ctx) // GORM asks this when it opens, with a context that the application cannot mark
+		ctx = request.Outside(ctx) // GORM sends this at startup, with a context that the application cannot mark
 	}
 	r, err := c.route(ctx)
 	if err != nil {
@@ -270,13 +273,14 @@ func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (dri
 	return result, nil
 }
 
-// send calls f with the place where a statement must run: a prepared statement, or else a target.
+// send determines where a statement must run and calls f. f must use the *sql.Stmt if it is not nil, and the target
+// otherwise.
 func (c *conn) send(ctx context.Context, r *request.Request, text string, args []any, s *stmt, f func(context.Context, target, *sql.Stmt, *localtx.Statement) error) error {
 	if r != nil {
 		return r.Branches.Do(ctx, c.source(r), []sqltext.SQL{{Text: text, Args: args}}, func(statement *localtx.Statement) (err error) {
 			on := statement.Conn.(*session)
 			var prepared *sql.Stmt
-			// Preparing pays only for the statements of a transaction, and COPY of lib/pq needs it.
+			// Prepare only within a transaction, where it pays off and where lib/pq's COPY requires it.
 			if s != nil && c.savepoint != nil && s.loan == c.loans {
 				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
 					return err
@@ -288,7 +292,7 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 			return err
 		})
 	}
-	if s != nil && c.held == nil && s.loan != c.loans { // a statement of the pool, not of a sql.Conn
+	if s != nil && c.held == nil && s.loan != c.loans { // prepared on the pool, not on a sql.Conn
 		prepared, err := s.shared.get(ctx, c.db, text)
 		if err != nil {
 			return err

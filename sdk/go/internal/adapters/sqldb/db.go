@@ -1,5 +1,5 @@
-// Package sqldb is the adapter for database/sql. It is a driver whose connections send a statement to the branch of its
-// request, or outside a run to the application's own pool.
+// Package sqldb is the database/sql adapter. It implements a driver whose connections send statements to the request's
+// branch inside a run, and to the application's own pool otherwise.
 package sqldb
 
 import (
@@ -36,7 +36,7 @@ func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	}
 
 	c.wrapped = sql.OpenDB(c)
-	c.wrapped.SetMaxIdleConns(math.MaxInt) // an idle one holds no real connection
+	c.wrapped.SetMaxIdleConns(math.MaxInt) // idle wrappers hold no real connection
 	return c.wrapped
 }
 
@@ -60,23 +60,23 @@ func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 	})
 }
 
-// connector is the driver of a wrapped pool.
+// connector implements driver.Connector for a wrapped pool.
 type connector struct {
-	db      *sql.DB // of the application
-	wrapped *sql.DB // that uses this driver
+	db      *sql.DB // the application's pool
+	wrapped *sql.DB // the pool returned by Wrap
 	pool    branch.Pool
 
 	warnedOfLimits atomic.Bool
 
 	mu     sync.Mutex
-	shared map[string]*sharedStmt // by text
+	shared map[string]*sharedStmt // prepared statements, keyed by SQL
 }
 
 func (c *connector) Connect(context.Context) (driver.Conn, error) { return &conn{connector: c}, nil }
 func (c *connector) Driver() driver.Driver                        { return c.db.Driver() }
 func (c *connector) Close() error                                 { return c.db.Close() }
 
-// connectBranch takes the connection for a branch.
+// connectBranch acquires a real connection for a branch.
 func (c *connector) connectBranch(ctx context.Context) (branch.Conn, error) {
 	taken, err := c.db.Conn(ctx)
 	if err != nil {
@@ -84,7 +84,7 @@ func (c *connector) connectBranch(ctx context.Context) (branch.Conn, error) {
 	}
 
 	err = taken.Raw(func(driverConn any) error {
-		if _, wrapped := driverConn.(*conn); wrapped { // its statements would wait for the branch that sends them
+		if _, wrapped := driverConn.(*conn); wrapped { // the branch's statements would deadlock on the branch
 			return wire.RollbackOnly("the pool was wrapped twice; call WrapDB once", nil)
 		}
 		return nil
@@ -103,7 +103,7 @@ type target interface {
 	PrepareContext(context.Context, string) (*sql.Stmt, error)
 }
 
-// session is a connection of the application's pool, with the statements that are prepared on it.
+// session implements branch.Conn with a connection from the application's pool, and tracks its prepared statements.
 type session struct {
 	*sql.Conn
 	stmts    sync.Map // the keys are *sql.Stmt
@@ -163,7 +163,7 @@ func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool
 func (s *session) Physical() (physical any) {
 	_ = s.Raw(func(conn any) error {
 		if reflect.ValueOf(conn).Comparable() {
-			physical = conn // it is only compared, never used
+			physical = conn // safe to keep after Raw returns, because it is only compared
 		}
 		return nil
 	})
@@ -171,7 +171,7 @@ func (s *session) Physical() (physical any) {
 }
 
 func (s *session) Release(discard bool) {
-	if s.panicked { // after a panic in a query, database/sql never lets go of the connection
+	if s.panicked { // after a panic in a query, database/sql never unlocks the connection, so Close blocks
 		go s.Close()
 		return
 	}

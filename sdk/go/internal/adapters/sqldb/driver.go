@@ -9,8 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// otherDatabases finds the packages of well-known drivers for databases that cannot take part. Any other driver may wrap
-// one that can, as those for tracing do, so only its first use in a run shows that.
+// otherDatabases matches the import paths of well-known drivers for unsupported databases. An unlisted driver may wrap
+// a supported one, as tracing drivers do, so it can be checked only on its first use in a run.
 var otherDatabases = regexp.MustCompile(`^(modernc\.org/sqlite|github\.com/[^/]+/(go-sqlite3?|go-mssqldb|godror|go-ora|clickhouse-go|go-duckdb|duckdb-go))(/|$)`)
 
 // packageOf returns the import path of a driver's type, or "".

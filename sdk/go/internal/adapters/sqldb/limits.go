@@ -6,14 +6,15 @@ import (
 )
 
 const (
-	// checkInterval is the number of uses of a connection between two checks of the limits. Each check locks both pools.
+	// checkInterval is how many times a connection is used between checks. Checks are rare because they lock both
+	// pools.
 	checkInterval = 64
-	// manyClosed is more connections than a pool closes after a few bursts of load.
+	// manyClosed is the number of closed idle connections that a few load spikes can no longer explain.
 	manyClosed = 100
 )
 
-// checkLimits warns once if the application seems to have set limits on the wrapped pool. That is easy to do, since it has
-// the same type, but only the application's own pool has real connections.
+// checkLimits warns once if the application appears to have set limits on the wrapper instead of its own pool. The
+// mistake is easy to make because both are a *sql.DB, but only the application's pool contains real connections.
 func (c *connector) checkLimits() {
 	if c.warnedOfLimits.Load() {
 		return
@@ -26,8 +27,8 @@ func (c *connector) checkLimits() {
 }
 
 func signOfMisplacedLimits(wrapped, own sql.DBStats) string {
-	// Stats does not show an idle limit that is never reached, only the effect of missing it. A pool without any idle
-	// connection is meant to be so: one from pgx's OpenDBFromPool returns its connections to pgx instead.
+	// Stats does not reveal an idle limit on the wrapper, so look for its absence on the real pool: many closed idle
+	// connections. Ignore a pool that keeps none idle, such as one from OpenDBFromPool, which returns them to pgx.
 	keepsTooFewIdle := own.MaxIdleClosed >= manyClosed && own.Idle > 0
 
 	switch {

@@ -11,22 +11,22 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
-// rows is the result of a query on a wrapped pool. It reads from the connection until another statement of the request
-// needs it, and from memory after that.
+// rows implements driver.Rows for a wrapped pool. It streams from the connection until another statement in the request
+// needs that connection, and then buffers the remaining rows in memory.
 type rows struct {
 	mu        sync.Mutex
-	live      *sql.Rows          // nil once the connection is free; it is at the last of sets
+	live      *sql.Rows          // positioned at the last entry of sets; nil once the connection is free
 	statement *localtx.Statement // nil outside a run
-	sets      []*resultSet       // the current one, and those after it that have been reached
-	err       error              // after the last of sets
+	sets      []*resultSet       // the application's current result set, followed by any read ahead
+	err       error              // the error to report after the last result set
 	into      []any
 }
 
 type resultSet struct {
 	columns []string
-	types   []*sql.ColumnType // read when they are needed
-	rows    [][]driver.Value  // in memory
-	err     error             // after the rows
+	types   []*sql.ColumnType // loaded on demand
+	rows    [][]driver.Value  // the buffered rows
+	err     error             // the error to report after the last row
 }
 
 func (r *rows) open(statement *localtx.Statement) {
@@ -36,7 +36,7 @@ func (r *rows) open(statement *localtx.Statement) {
 	}
 }
 
-// reach appends the result set that live is at.
+// reach appends an entry to sets for the result set at which live is positioned.
 func (r *rows) reach() {
 	columns, _ := r.live.Columns() // Next reports the error
 	r.sets = append(r.sets, &resultSet{columns: columns})
@@ -67,10 +67,10 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 	return false
 }
 
-// finish frees the connection.
+// finish frees the connection. seen reports whether the application will receive err.
 func (r *rows) finish(err error, seen bool) {
 	if closeErr := r.live.Close(); err == nil {
-		// The context may have closed the rows, which hides the error of that.
+		// If a cancelled context already closed the rows, Close returns nil, so check Err too.
 		r.err, err, seen = closeErr, cmp.Or(closeErr, r.live.Err()), false
 	}
 	r.live = nil

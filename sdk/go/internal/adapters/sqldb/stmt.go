@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// sharedStmt is a statement of the application's pool, which prepares it once on each real connection.
+// sharedStmt is a statement prepared on the application's pool, and shared by all conns that prepare the same SQL.
 type sharedStmt struct {
 	users int // guarded by connector.mu
 	stmt  atomic.Pointer[sql.Stmt]
@@ -30,25 +30,25 @@ func (s *sharedStmt) get(ctx context.Context, db *sql.DB, text string) (*sql.Stm
 	return s.stmt.Load(), nil
 }
 
-// stmt is a prepared statement of a conn. The context of each execution decides where it runs.
+// stmt is a prepared statement on a conn. Each execution is routed according to its own context.
 type stmt struct {
 	conn   *conn
 	text   string
-	loan   int // conn.loans when it was prepared
+	loan   int // the value of conn.loans when the statement was prepared
 	shared *sharedStmt
 
-	// The statement on one real connection, and where that is.
+	// The statement as prepared on a real connection, and the session and target that it is bound to.
 	bound   *sql.Stmt
 	session *session
 	target  target
-	inRun   *localtx.Statement // for which it was prepared; nil outside a run
+	inRun   *localtx.Statement // the execution that bound it inside a run, or nil
 }
 
 func (c *conn) Prepare(text string) (driver.Stmt, error) {
 	return c.PrepareContext(context.Background(), text)
 }
 
-// PrepareContext sends nothing in a run, where the first execution reports a faulty statement.
+// PrepareContext does not contact the database inside a run, so invalid SQL is reported by the first execution.
 func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, err error) {
 	c.mu.Lock()
 	if c.shared[text] == nil {
@@ -71,12 +71,12 @@ func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, 
 	return s, nil
 }
 
-// bind returns the statement prepared at t, which is the session or its transaction.
+// bind returns the statement prepared on t, which is either the session or its transaction.
 func (s *stmt) bind(ctx context.Context, on *session, t target, inRun *localtx.Statement) (_ *sql.Stmt, err error) {
 	if s.bound != nil && s.target == t {
 		return s.bound, nil
 	}
-	if s.inRun == nil { // otherwise the branch closes it
+	if s.inRun == nil { // inside a run, the branch closes the old statement
 		_ = s.unbind()
 	}
 	var bound *sql.Stmt

@@ -1,22 +1,22 @@
 package sqltext
 
-// Mode has the options of a transaction.
+// Mode contains the options of a transaction.
 type Mode struct {
 	Isolation string // such as "READ COMMITTED", or empty for the default
 	ReadOnly  bool
-	ReadWrite bool // it overrides a session's read-only default
+	ReadWrite bool // overrides a session's read-only default
 }
 
-// Control is a text that does nothing but begin or end a transaction.
+// Control describes an SQL string that only begins, commits or rolls back a transaction.
 type Control struct {
-	Begin, Commit bool // neither for a rollback
+	Begin, Commit bool // both false for a rollback
 	Mode          Mode
 }
 
-// ParseControl reports whether text is such a statement. It is asked before the database is known, so it uses the
-// lexical rules of PostgreSQL. A statement that it misses has the trait Control, and is refused.
+// ParseControl parses a plain BEGIN, COMMIT or ROLLBACK. It runs before the database is known, so it uses PostgreSQL's
+// lexical rules. Any variant that it misses is later flagged as Traits.Control and rejected.
 func ParseControl(text string) (c Control, ok bool) {
-	// Nearly every text is something else, which its first token shows.
+	// Check the first token before tokenizing the rest, because most statements are something else.
 	s, verb := scanner{rest: text}, token{}
 	for verb.kind == none && s.rest != "" {
 		verb = postgres{}.next(&s)

@@ -54,7 +54,7 @@ func (mysql) call(a *analysis, function string, _ tokens) {
 	a.SessionLock = a.SessionLock || function == "get_lock"
 }
 
-// isPlainRead is false, because a statement outside a local transaction needs no savepoint there.
+// isPlainRead always returns false, because single statements need no savepoint in MariaDB and MySQL.
 func (mysql) isPlainRead(tokens) bool { return false }
 
 func (mysql) savepointName(name string) string { return "`" + strings.ToLower(name) + "`" }

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// harmlessWords are the keywords and built-in functions that may precede a parenthesis in a plain read, in order.
-// sdk/testdata/plain-reads.json has the same list.
+// harmlessWords is the sorted list of keywords and built-in functions allowed before a parenthesis in a plain read. It
+// must match sdk/testdata/plain-reads.json.
 var harmlessWords = strings.Fields(`
 	abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat count cube
 	date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group grouping having
@@ -15,8 +15,8 @@ var harmlessWords = strings.Fields(`
 	row row_number select sets some string_agg substring sum then timestamp to_json to_jsonb trim union unnest upper using
 	values varchar varying when where with zone`)
 
-// isPlainRead reports whether a statement is a query that calls no function of the application. Analyze also rules out
-// the other traits.
+// isPlainRead reports whether a statement is a query that calls only harmless built-in functions. Analyze additionally
+// requires that it has no other effects.
 func (postgres) isPlainRead(ts tokens) bool {
 	for ts.at(0).is("(") {
 		ts = ts[1:]
@@ -42,7 +42,7 @@ func isHarmless(ts tokens, i int) bool {
 	return listed && ts[i].kind == word && (!qualified || builtIn)
 }
 
-// hasEffect reports whether the statements do more than read, as far as the other traits tell.
+// hasEffect reports whether any trait indicates a side effect.
 func (t Traits) hasEffect() bool {
 	return t.Control || t.Notify || t.SessionLock || t.Write || t.Session || t.OwnWait || t.AdvisoryLock || t.AdvisoryUnlock
 }

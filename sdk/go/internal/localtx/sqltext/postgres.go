@@ -43,7 +43,7 @@ func (g postgres) command(a *analysis, ts tokens) {
 	}
 }
 
-// block looks into the body of DO.
+// block analyzes the body of a DO statement.
 func (g postgres) block(a *analysis, ts tokens) {
 	a.clauses(ts)
 	for i, t := range ts {

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// set looks at what follows PostgreSQL's SET or RESET.
+// set analyzes the tokens that follow PostgreSQL's SET or RESET.
 func (a *analysis) set(ts tokens) {
 	local := false
 	if hasScope := ts.at(0).is("local", "session") && !ts.at(1).is("authorization", "."); hasScope {
@@ -30,7 +30,7 @@ func (a *analysis) set(ts tokens) {
 		name = "client_encoding"
 	case ts.cut("xml", "option"):
 		name = "xmloption"
-	case ts.cut("characteristics"): // the defaults of later transactions
+	case ts.cut("characteristics"): // sets the defaults for later transactions
 		for _, mode := range []string{"isolation", "read_only", "deferrable"} {
 			a.setting("default_transaction_"+mode, local)
 		}
@@ -39,7 +39,7 @@ func (a *analysis) set(ts tokens) {
 	a.setting(name, local)
 }
 
-// isolation finds the level in any form of SET.
+// isolation extracts the isolation level from any form of SET.
 func (a *analysis) isolation(ts tokens) {
 	for i, t := range ts {
 		switch value := ts.at(i + 2); {
@@ -52,7 +52,7 @@ func (a *analysis) isolation(ts tokens) {
 	}
 }
 
-// setConfig looks at the arguments of set_config(name, value, is_local).
+// setConfig analyzes the arguments of set_config(name, value, is_local).
 func (a *analysis) setConfig(arguments []tokens) {
 	var name, isLocal string
 	if len(arguments) == 3 {
@@ -109,7 +109,7 @@ func (a *analysis) constant(expression tokens) string {
 	return ""
 }
 
-// argument returns the value of $position, or nil. pgx takes options before the arguments, also through database/sql.
+// argument returns the value of $position, or nil. It skips leading pgx options, which database/sql also passes on.
 func (a *analysis) argument(position int) any {
 	args := a.args
 	for len(args) > 0 && args[0] != nil && strings.HasPrefix(reflect.TypeOf(args[0]).String(), "pgx.") {

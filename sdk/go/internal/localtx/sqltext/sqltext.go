@@ -1,7 +1,8 @@
-// Package sqltext finds out what the text of a statement says about its effects. sdk/testdata/statements.json defines
-// the result for the libraries of all languages.
+// Package sqltext scans SQL to find what it may do, such as write, take locks or change settings. These properties are
+// called traits, and sdk/testdata/statements.json specifies them for all Concordat libraries.
 //
-// A stored function can hide any effect. So a trait may make the library more careful, but a missing one proves nothing.
+// A stored function can hide any effect: SELECT debit(1) looks like a read. A trait may therefore make the library more
+// cautious, but the absence of a trait proves nothing.
 package sqltext
 
 import (
@@ -10,41 +11,41 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 )
 
-// SQL is a text with one or more statements, and its arguments.
+// SQL is a string of one or more statements, with its arguments.
 type SQL struct {
 	Text string
 	Args []any
 }
 
-// Traits is what statements do, as far as their text tells.
+// Traits describes the effects that are visible in the text of one or more statements.
 type Traits struct {
-	Control     bool // begins or ends a transaction, or removes the guards of a branch
+	Control     bool // begins or ends a transaction, or resets session state that protects the branch
 	Notify      bool // uses PostgreSQL's notifications
 	SessionLock bool // takes a session lock that cannot be kept until the global commit
 	Read        bool // is a query
-	PlainRead   bool // only queries, and calls nothing but a few built-in functions; sdk/testdata/plain-reads.json defines it
+	PlainRead   bool // is a query without apparent side effects; see sdk/testdata/plain-reads.json
 	Write       bool // may write or lock
 	DML         bool // starts with INSERT, UPDATE, DELETE or REPLACE
-	NonDML      bool // starts with anything else; several statements can have both traits
-	ContainsDML bool // has INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
+	NonDML      bool // starts with anything else; a batch can be both DML and NonDML
+	ContainsDML bool // contains INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
 	Session     bool // changes the state of the session
-	OwnWait     bool // limits its own wait for locks
+	OwnWait     bool // sets its own lock timeout, as with NOWAIT
 
-	AdvisoryLock, AdvisoryUnlock bool // takes or releases a session lock of PostgreSQL
+	AdvisoryLock, AdvisoryUnlock bool // takes or releases a PostgreSQL session-level advisory lock
 
-	// The PostgreSQL settings that are changed for the transaction and for the session. The names are safe in a literal.
+	// The PostgreSQL settings changed for the transaction and for the session. The names are safe in SQL literals.
 	LocalSettings, SessionSettings []string
-	UnknownSetting                 bool // one may be changed for the transaction, but its name or scope is computed
-	UnknownSessionSetting          bool // one is changed for the session, but its name is computed
+	UnknownSetting                 bool // may change a local setting whose name or scope is computed
+	UnknownSessionSetting          bool // changes a session setting whose name is computed
 
 	Isolation  string // the level that SET gives the transaction or the session
 	Savepoints []Savepoint
 }
 
-// Savepoint is a statement about a savepoint.
+// Savepoint describes a statement that sets, releases or rolls back to a savepoint.
 type Savepoint struct {
 	Action Action
-	Name   string // quoted, and equal for all spellings of one name
+	Name   string // quoted and normalized, so that equivalent spellings compare equal
 }
 
 // Action is what a statement does with a savepoint.
@@ -70,31 +71,32 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 		}
 	}
 
-	// The library saves settings only between texts, so it would miss the session's value of one that gets both scopes.
+	// Settings are saved only between executions. If one batch changes a setting in both scopes, the library cannot see
+	// the value to restore.
 	for _, name := range a.LocalSettings {
 		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}
 
-	// It also keeps locks only between texts.
+	// Likewise, the library cannot keep a lock that one batch both takes and releases.
 	a.SessionLock = a.SessionLock || a.AdvisoryLock && a.AdvisoryUnlock
 
 	a.PlainRead = onlyPlainReads && a.Read && !a.hasEffect()
 	return a.Traits
 }
 
-// A grammar has what differs between the syntaxes.
+// A grammar implements the parts of the analysis that differ between databases.
 type grammar interface {
-	// next reads a token. It returns none for a space or a comment.
+	// next reads a token. It returns the zero token for whitespace and comments.
 	next(s *scanner) token
-	// command looks at a statement that is neither a query, nor DML, nor about a transaction or a savepoint.
+	// command analyzes a statement that is not a query, DML, transaction control or savepoint command.
 	command(a *analysis, ts tokens)
-	// clause looks at the token i of a statement.
+	// clause analyzes the token at index i.
 	clause(a *analysis, ts tokens, i int)
-	// call looks at a function call. rest follows its opening parenthesis.
+	// call analyzes a function call. rest contains the tokens after the opening parenthesis.
 	call(a *analysis, function string, rest tokens)
-	// isPlainRead reports whether the words of a statement allow the trait PlainRead.
+	// isPlainRead reports whether a statement has the syntax required for Traits.PlainRead.
 	isPlainRead(ts tokens) bool
-	// savepointName returns a name as for Savepoint.Name.
+	// savepointName quotes and normalizes a name for Savepoint.Name.
 	savepointName(name string) string
 }
 
@@ -106,7 +108,7 @@ type analysis struct {
 	args    []any
 }
 
-// command looks at the first words of a statement.
+// command classifies a statement by its first words.
 func (a *analysis) command(ts tokens) {
 	for ts.at(0).is("(") {
 		ts = ts[1:]
@@ -145,7 +147,7 @@ func (a *analysis) savepoint(action Action, ts tokens) {
 	a.Savepoints = append(a.Savepoints, Savepoint{action, name})
 }
 
-// clauses looks for what may appear anywhere in a statement.
+// clauses looks for keywords and function calls that can appear anywhere in a statement.
 func (a *analysis) clauses(ts tokens) {
 	for i, t := range ts {
 		before, after := ts.at(i-1), ts.at(i+1)

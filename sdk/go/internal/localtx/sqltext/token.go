@@ -7,9 +7,9 @@ type kind int
 const (
 	none       kind = iota // before the first token, or after the last
 	word                   // a keyword, name or number, in lower case
-	quotedName             // without its quotes
-	literal                // without its quotes
-	parameter              // the digits of $1
+	quotedName             // a quoted identifier, without the quotes
+	literal                // a string literal, without the quotes
+	parameter              // the number of a parameter such as $1
 	symbol                 // one character
 )
 
@@ -18,7 +18,7 @@ type token struct {
 	text string
 }
 
-// is reports whether t is one of these keywords or symbols. Quoted text never is.
+// is reports whether t is one of these keywords or symbols. Quoted text never matches.
 func (t token) is(texts ...string) bool {
 	if t.kind == word || t.kind == symbol {
 		for _, text := range texts {
@@ -30,7 +30,7 @@ func (t token) is(texts ...string) bool {
 	return false
 }
 
-// name returns the token as a name in lower case, or "" if it is none.
+// name returns the token as a lower-case identifier, or "" if it is not an identifier.
 func (t token) name() string {
 	if t.kind == word || t.kind == quotedName {
 		return strings.ToLower(t.text)
@@ -40,7 +40,7 @@ func (t token) name() string {
 
 type tokens []token
 
-// at and from allow looking beyond the ends.
+// at returns the token at index i, or the zero token if i is out of range.
 func (ts tokens) at(i int) token {
 	if i < 0 || i >= len(ts) {
 		return token{}
@@ -173,7 +173,7 @@ func (ts tokens) statements() (result []tokens) {
 	return result
 }
 
-// arguments splits what follows the opening parenthesis of a function call.
+// arguments splits a function call's arguments. ts must start after the opening parenthesis.
 func (ts tokens) arguments() (result []tokens) {
 	start, depth := 0, 0
 	for i, t := range ts {
