@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// The adapters of gRPC, gin and Echo show that the public API is enough to write one.
+// The gRPC, gin and Echo adapters prove that an adapter can be written with only the public API.
 func TestAdaptersImportNothingInternal(t *testing.T) {
 	for _, name := range []string{"concordatgrpc/grpc.go", "concordatgin/gin.go", "concordatecho/echo.go"} {
 		text, err := os.ReadFile(name)

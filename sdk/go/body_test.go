@@ -42,7 +42,7 @@ func TestErrorAfterTheServiceHasSucceeded(t *testing.T) {
 			})))
 			client := &http.Client{
 				Transport:     Transport(nil),
-				Timeout:       time.Minute, // the client then wraps the body
+				Timeout:       time.Minute, // a timeout makes the client wrap the body
 				CheckRedirect: func(*http.Request, []*http.Request) error { return c.checkRedirect },
 			}
 

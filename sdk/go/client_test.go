@@ -15,14 +15,14 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
 )
 
-// steps matches what ends a run in a journal.
+// steps matches the journal entries that are part of ending a run.
 const steps = `^(submit|release|check)|PREPARE TRANSACTION|(COMMIT|ROLLBACK) PREPARED`
 
 func short(journal string) string {
 	return strings.NewReplacer("PREPARE TRANSACTION", "prepare", "COMMIT PREPARED", "commit", "ROLLBACK PREPARED", "rollback", " | ", " ").Replace(journal)
 }
 
-// kind names the kind and the reason of an error.
+// kind formats an error's kind and reason for comparison.
 func kind(err error) string {
 	var e *Error
 	if !errors.As(err, &e) {
@@ -37,7 +37,7 @@ func kind(err error) string {
 
 func TestEndOfARun(t *testing.T) {
 	for _, c := range []struct {
-		id, submit, release, check string // answers are separated by commas, so JSON has semicolons
+		id, submit, release, check string // comma-separated answers; JSON uses semicolons in place of commas
 		steps, err                 string
 	}{
 		{"", "COMMIT", "", "", "prepare submit commit", "<nil>"},
@@ -323,7 +323,7 @@ func TestNoRunStartsWithoutALeader(t *testing.T) {
 func TestConnectionsAreKept(t *testing.T) {
 	const callers = 64
 	defer func(d time.Duration) { cluster.TryTimeout = d }(cluster.TryTimeout)
-	cluster.TryTimeout = time.Minute // each Submit waits for all handshakes, and must not be repeated
+	cluster.TryTimeout = time.Minute // each Submit waits for all handshakes, and must not be resent
 	w := newWorld(t)
 	var addresses sync.Map
 	var waiting sync.WaitGroup

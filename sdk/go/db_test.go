@@ -13,8 +13,14 @@ import (
 	"testing"
 )
 
-// play runs a script. "a+" begins the transaction a, "a!" commits it, "a-" rolls it back, and "a: SQL" is a statement
-// of it. "c: SQL" runs on one sql.Conn, and anything else on the pool. Errors are ignored.
+// play runs a comma-separated script, ignoring errors. The steps are:
+//
+//	a+      begin transaction a
+//	a!      commit it
+//	a-      roll it back
+//	a: SQL  execute a statement in it
+//	c: SQL  execute a statement on a single sql.Conn
+//	SQL     execute a statement on the pool
 func play(ctx context.Context, db *sql.DB, script string) {
 	txs := map[byte]*sql.Tx{}
 	conn, _ := db.Conn(ctx)
@@ -37,9 +43,15 @@ func play(ctx context.Context, db *sql.DB, script string) {
 	}
 }
 
-// TestRoundTrips shows each round trip of a branch before its prepare. "+NAME" sets a savepoint, "!NAME" releases it,
-// "-NAME" rolls back to it, and "?" asks whether it has written. "ever?" asks whether the branch has.
-// The database lists settings. FAIL and "TABLE fail" are statements that fail, and "TABLE writes" is a read that writes.
+// TestRoundTrips checks every round trip that a branch makes before its prepare, in a database that lists settings to
+// track. In the scripts, FAIL and "TABLE fail" are failing statements, and "TABLE writes" is a read with a hidden
+// write. The expected round trips are separated by "|", and use this notation:
+//
+//	+NAME  set a savepoint
+//	!NAME  release it
+//	-NAME  roll back to it
+//	?      ask whether the savepoint has written
+//	ever?  ask whether the branch has ever written
 func TestRoundTrips(t *testing.T) {
 	for _, c := range []struct {
 		script, want string
@@ -86,13 +98,13 @@ func TestRoundTrips(t *testing.T) {
 		got, err := roundTrips(t, c.script, true)
 		is(t, err, c.err)
 
-		// The pool's first branch learns of the list.
+		// The pool's first begin discovers that settings are listed, so it is rolled back and repeated.
 		begin, _, _ := strings.Cut(c.want, " | ")
 		equal(t, c.script, got, begin+" | ROLLBACK | "+c.want)
 	}
 }
 
-// Without a list, a branch calls the routines for settings only for those that its statements name.
+// If the database lists no settings, a branch saves and restores only the settings that its statements name.
 func TestRoundTripsWithoutListedSettings(t *testing.T) {
 	for script, want := range map[string]string{
 		"UPDATE, SELECT, SELECT, UPDATE":                 "BEGIN; +tx | UPDATE | !tx; +tx | SELECT | !tx; +tx | SELECT | !tx; +tx | UPDATE",
@@ -136,7 +148,7 @@ func TestPoolLearnsOnceThatSettingsAreListed(t *testing.T) {
 	}
 	equal(t, "begins", w.matching("remember_settings|BEGIN; CALL concordat.begin_branch"), "BEGIN; CALL concordat.begin_branch | remember_settings | remember_settings")
 
-	// A database that asks for it again must not keep the library in a loop.
+	// If the database keeps asking for remember_settings, the library must fail instead of looping.
 	w.database.fail("CALL concordat.remember_settings", postgresError("YC006"))
 	if _, err := w.Transaction(background, w.write); !strings.Contains(fmt.Sprint(err), "YC006") {
 		t.Errorf("got the error %v", err)
@@ -202,7 +214,8 @@ func TestNewConnectionAsksForItsReceipt(t *testing.T) {
 	equal(t, "queries", strings.Count(w.matching("name_branch"), "name"), 2)
 }
 
-// Only a branch that has surely written may build its receipt, and only until a prepare fails.
+// A branch derives its receipt from the cached one only if it is known to have written. A failed prepare clears the
+// cache.
 func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 	w := newWorld(t)
 	asked := 0
@@ -416,7 +429,7 @@ func TestConcurrentStatementsAndOpenRows(t *testing.T) {
 		for range 16 {
 			equal(t, "rows", <-results, "12")
 		}
-		_, err := w.db.QueryContext(ctx, "SELECT") // stays open
+		_, err := w.db.QueryContext(ctx, "SELECT") // deliberately left open
 		return err
 	})
 	must(t, err)

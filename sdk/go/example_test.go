@@ -64,7 +64,7 @@ func ExampleClient_Transaction() {
 	}
 }
 
-// An id from the business makes it safe to call again, as a consumer of a queue must.
+// Using a business key as the id makes it safe to repeat the call, as a queue consumer must.
 func ExampleWithID() {
 	_, err := client.Transaction(ctx, func(ctx context.Context) error {
 		_, err := bank.ExecContext(ctx, "UPDATE accounts SET balance = balance - 10 WHERE id = 1")

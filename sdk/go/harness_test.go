@@ -73,7 +73,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	}
 }
 
-// journal is what the fakes of one test have seen, in order.
+// journal records the events that a test's fakes observe, in order.
 type journal struct {
 	mu      sync.Mutex
 	entries []string
@@ -98,7 +98,7 @@ func (j *journal) matching(pattern string) string {
 	return strings.Join(found, " | ")
 }
 
-// authority is a CA.
+// authority is a certificate authority for tests.
 type authority struct {
 	certificate *x509.Certificate
 	key         *ecdsa.PrivateKey
@@ -160,8 +160,8 @@ func (a *authority) serve(t testing.TB, identity, ip string, handler http.Handle
 	return server
 }
 
-// node is a fake node. It gives the answers of its script in order, and repeats the last one of each call. An answer is an
-// outcome, "STATUS [REASON [ACTION [rejected]]]", "drop", "free", or a JSON object.
+// node is a fake cluster node. For each kind of call, it returns the scripted answers in order, and then repeats the
+// last. An answer is an outcome, "STATUS [REASON [ACTION [rejected]]]", "drop", "free", or a JSON object.
 type node struct {
 	*journal
 	name string
@@ -247,7 +247,7 @@ func transactionJSON(answer string) string {
 	return fmt.Sprintf(`{"outcome": %q, "reason": {"code": %q, "participant": "kv", "message": "why"}}`, outcome, code)
 }
 
-// world has a client of fake nodes, and a wrapped pool of a fake PostgreSQL.
+// world is the test fixture: a client connected to fake nodes, and a wrapped pool on a fake PostgreSQL.
 type world struct {
 	*journal
 	*Client
@@ -279,24 +279,24 @@ func newWorld(t testing.TB, statuses ...string) *world {
 	return w
 }
 
-// write is a transaction's function.
+// write is a transaction function that executes one UPDATE.
 func (w *world) write(ctx context.Context) error {
 	_, err := w.db.ExecContext(ctx, "UPDATE a")
 	return err
 }
 
-// database is a fake PostgreSQL that knows the routines. A query returns two rows.
+// database is a fake PostgreSQL that implements Concordat's routines. Other queries return two rows.
 type database struct {
 	*journal
 	participant string
 	pool        *sql.DB
-	probed      error // the answer to the test of the driver
+	probed      error // the error returned for the driver probe
 
 	mu      sync.Mutex
-	faults  map[string]error // by the start of a statement; each strikes once
+	faults  map[string]error // errors to inject once, keyed by statement prefix
 	outcome string
 
-	protectedReads string // what the routine of that name returns
+	protectedReads string // the result of the protected_reads routine
 	listsSettings  bool
 }
 
@@ -308,7 +308,7 @@ type postgresError string
 func (e postgresError) Error() string    { return "ERROR: " + string(e) }
 func (e postgresError) SQLState() string { return string(e[:5]) }
 
-// openDatabase returns a wrapped pool, and checks at the end of the test that all connections are back.
+// openDatabase returns a wrapped pool, and checks for leaked connections when the test ends.
 func openDatabase(t testing.TB, j *journal, participant string, options ...DBOption) (*database, *sql.DB) {
 	d := &database{journal: j, participant: participant, probed: postgresError("YC000"), faults: map[string]error{}, outcome: "prepared"}
 	d.pool = sql.OpenDB(d)
@@ -339,7 +339,7 @@ type fakeConn struct {
 	driver.Conn
 	*database
 	run   string
-	wrote bool // through a view
+	wrote bool // whether a hidden write has happened, as through a view
 }
 
 func (c *fakeConn) Close() error              { return nil }

@@ -31,7 +31,7 @@ func onAllRoutes(t testing.TB, handler http.Handler) http.Handler {
 	return service.Middleware(handler)
 }
 
-// fetchAll is a transaction's function that ignores failed calls.
+// fetchAll returns a transaction function that calls each URL and ignores errors.
 func fetchAll(urls ...string) func(context.Context) error {
 	return func(ctx context.Context) error {
 		for _, url := range urls {
@@ -82,7 +82,8 @@ func TestStreamedBodyReachesTheHolder(t *testing.T) {
 
 	_, err := w.Transaction(background, func(ctx context.Context) error {
 		for _, body := range []string{"body 1", "body 2"} {
-			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, io.MultiReader(strings.NewReader(body))) // it has no GetBody
+			// Leaves GetBody nil.
+			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, io.MultiReader(strings.NewReader(body)))
 			resp, err := services.Do(req)
 			must(t, err)
 			resp.Body.Close()
@@ -169,7 +170,7 @@ func TestFailedCallStaysInItsHold(t *testing.T) {
 	is(t, err, ErrConflict)
 }
 
-// A framework may render a handler's error after the middleware has taken the empty response for a success.
+// A framework may render a handler's error after the middleware has treated the empty response as a success.
 func TestLateErrorStatusReportsProtectedReads(t *testing.T) {
 	w := newWorld(t)
 	w.database.protectedReads = "bank"
@@ -238,7 +239,8 @@ func TestBranchOfAForgottenStepStaysOpen(t *testing.T) {
 		"BEGIN | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_1 | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_2 | UPDATE")
 }
 
-// The database only tells whether the branch has ever written, so a write of an earlier call must not pass for a shared read's.
+// The database reports only whether the branch has ever written. An earlier call's write must not be attributed to a
+// later shared read.
 func TestFailingReadIsOrdinaryAfterAnEarlierCallHasWrittenThroughAView(t *testing.T) {
 	for _, status := range []int{http.StatusOK, http.StatusNotFound} {
 		w := newWorld(t)

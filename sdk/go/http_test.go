@@ -39,7 +39,7 @@ func serve(t testing.TB, handler http.Handler) string {
 	return server.URL
 }
 
-// fetch returns the response with its body read.
+// fetch sends a GET request, and returns the response and its body.
 func fetch(ctx context.Context, url string, headers ...string) (*http.Response, string, error) {
 	req, _ := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	req.Header["Concordat-Transaction"] = headers
@@ -220,7 +220,7 @@ func TestReceiptsHeader(t *testing.T) {
 	for _, c := range []struct {
 		status          int
 		values          string // separated by "|"; RUN stands for ID:RUN
-		call, run, sent string // the errors of the call and the transaction, and the calls to the cluster
+		call, run, sent string // the expected call error, transaction error and cluster requests
 	}{
 		{200, "none", "<nil>", "<nil>", "release"},
 		{200, "2 a=RUN:q b=RUN:q:1", "<nil>", "<nil>", "submit"},
@@ -336,7 +336,7 @@ func TestRedirectAfterAWrite(t *testing.T) {
 	_, err = w.Transaction(background, fetchAll(url+"/write?then="+strings.Replace(url, "127.0.0.1", "localhost", 1)+"/ok"))
 	mentions(t, err, "another origin")
 
-	// A service that passes the failure on must not return the ticket of that write as if it had only read.
+	// A service that forwards the failure must not return that write's ticket as read-only.
 	gateway, err := NewService(ServiceConfig{Name: "gateway", Default: Route{Incoming: Accept}})
 	must(t, err)
 	_, err = w.Transaction(background, fetchAll(serve(t, gateway.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {

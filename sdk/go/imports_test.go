@@ -7,10 +7,10 @@ import (
 	"testing"
 )
 
-// parts are the folders of internal. Each may import only itself and those before it.
+// parts lists the layers under internal. Each may import only itself and the layers before it.
 var parts = []string{"contexts", "wire", "cluster", "branch", "localtx", "hold", "request", "caller", "adapters"}
 
-// wrongImport says why the package from may not import the package to, or returns "". Both are relative to the module.
+// wrongImport returns why an import is forbidden, or "" if it is allowed. Both paths are relative to the module.
 func wrongImport(from, to string) string {
 	position := func(dir string) int {
 		rest, internal := strings.CutPrefix(dir, "/internal/")

@@ -27,7 +27,7 @@ func TestLenientPoolLogsEachPlaceWithoutAContextOnce(t *testing.T) {
 	w, logged := newWorld(t), captureLog(t)
 	url := serve(t, onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { is(t, w.write(req.Context()), nil) })))
 
-	// What the message advises is not logged.
+	// Code that follows the warning's advice is not logged.
 	_, _, err := fetch(background, url)
 	must(t, err)
 	must(t, w.write(Outside(background)))
@@ -43,7 +43,7 @@ func TestLenientPoolLogsEachPlaceWithoutAContextOnce(t *testing.T) {
 	equal(t, "calls of dependencies", logged.matching("database/sql"), "")
 }
 
-// The documentation of Lenient promises no more than this.
+// This test pins down the limitation that the documentation of Lenient describes.
 func TestLenientPoolRefusesOnlyOnTheGoroutineOfTheMiddleware(t *testing.T) {
 	w, logged := newWorld(t), captureLog(t)
 	results := make(chan error, 1)

@@ -91,7 +91,7 @@ func TestServiceThatHasWrappedNothingFails(t *testing.T) {
 		"a pool":   func() { newWorld(t) },
 		"a client": func() { Transport(nil) },
 	} {
-		newWorld(t) // for the signing key
+		newWorld(t) // sets the signing key
 		request.HasWrapped.Store(false)
 		wrap()
 
@@ -146,7 +146,7 @@ func TestOuterMiddlewareSeesThePattern(t *testing.T) {
 	equal(t, "pattern", req.Pattern, "/items/{id}")
 }
 
-// An ordinary request may use a strict pool. That must not let its work escape a transaction that it begins.
+// A strict pool accepts an ordinary request's context, but not inside a transaction that the handler has begun.
 func TestHandlersContextInsideItsTransaction(t *testing.T) {
 	w := newWorld(t)
 	_, w.db = openDatabase(t, w.journal, "bank")

@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// newTestClient keeps test mode from affecting later tests.
+// newTestClient is like NewTestClient, but turns test mode off again when the test ends.
 func newTestClient(t *testing.T, config TestConfig) *Client {
 	t.Cleanup(func() { request.TestMode.Store(false) })
 	return NewTestClient(config)

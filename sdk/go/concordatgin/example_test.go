@@ -18,7 +18,7 @@ func ExampleReportErrors() {
 		log.Fatal(err)
 	}
 
-	router := gin.Default() // has the recovery
+	router := gin.Default() // includes the recovery middleware
 	router.Use(concordatgin.ReportErrors)
 	log.Fatal(http.ListenAndServe(":8080", service.Middleware(router)))
 }

@@ -26,7 +26,7 @@ const receipt = "bank=a:12345678:q"
 
 var keys = wire.Keys{strings.Repeat("k", 32)}
 
-// joining returns the options of a service whose method Check has this route.
+// joining returns the server options for a service that applies route to its Check method.
 func joining(t *testing.T, route concordat.Route) []grpc.ServerOption {
 	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: keys, Routes: map[string]concordat.Route{"/grpc.health.v1.Health/Check": route}})
 	if err != nil {
@@ -62,12 +62,12 @@ func run(t *testing.T) *request.Request {
 	return r
 }
 
-// TestCalls has a caller, a service with the interceptors, and behind it a server that sends the given trailer.
+// In TestCalls, a caller calls a service with the interceptors, which calls a server that returns the given trailer.
 func TestCalls(t *testing.T) {
 	own := status.Error(codes.NotFound, "own")
 	for _, c := range []struct {
 		trailer  string
-		returned error // by the service, which ignores the error of its call
+		returned error // what the service returns, regardless of its own call's error
 		code     codes.Code
 		failure  error
 		receipts string

@@ -10,8 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
 )
 
-// A statement belongs to the transaction of its context. Behind the middleware of package concordat, that is the
-// caller's transaction.
+// A statement joins the transaction in its context. Behind Concordat's middleware, that is the caller's transaction.
 func ExampleWrap() {
 	pool, err := pgxpool.New(context.Background(), "postgres://seats@db.example/seats")
 	if err != nil {

@@ -22,18 +22,18 @@ type Dialect struct {
 	Syntax Syntax
 
 	// NestsSavepoints reports whether reusing a savepoint's name shadows the earlier savepoint instead of replacing it.
-	NestsSavepoints        bool
+	NestsSavepoints bool
 	// ErrorAborts reports whether an error aborts the whole transaction, rather than just the failed statement.
-	ErrorAborts            bool
+	ErrorAborts bool
 	// RollbackReleasesLocks reports whether rolling back to a savepoint releases the row locks taken since then.
-	RollbackReleasesLocks  bool
+	RollbackReleasesLocks bool
 	// RollbackUndoesSettings reports whether all session changes are named settings that a rollback reverts.
 	RollbackUndoesSettings bool
 	// SharesSnapshot reports whether, at the default level of REPEATABLE READ, the first nonlocking read establishes
 	// the snapshot for the whole branch.
-	SharesSnapshot         bool
+	SharesSnapshot bool
 	// CountsWrites reports whether writes are detected with counters, so that Branch.HasWritten needs no savepoint.
-	CountsWrites           bool
+	CountsWrites bool
 
 	// CachedSubtransactions is how many savepoints can write before other sessions slow down, or 0 for no limit.
 	CachedSubtransactions int

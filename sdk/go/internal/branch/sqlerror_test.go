@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// These have the methods of the errors of bun's pgdriver, and of lib/pq 1.10.0.
+// These types mimic the errors of bun's pgdriver and lib/pq 1.10.0.
 type (
 	bunError   struct{ error }
 	oldPQError struct{ error }

@@ -15,7 +15,8 @@ func newScope() *Scope {
 	return &Scope{Scope: &branch.Scope{Ctx: ctx, LockTimeout: time.Hour, Failures: failures}, Turns: NewTurns(ctx, "id", failures)}
 }
 
-// A statement gives up its turn while it waits for a writer. Its call can fail meanwhile, and the held branch pass to the next.
+// A statement releases the request lock while it waits for a writer. In the meantime, its call can fail and the held
+// branch can pass to the next call.
 func TestWaitingStatementEndsWithItsOwnCall(t *testing.T) {
 	failed, next := newScope(), newScope()
 	b := &Branch{Branch: &branch.Branch{}}

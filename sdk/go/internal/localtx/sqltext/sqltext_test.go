@@ -67,7 +67,7 @@ func TestSharedCases(t *testing.T) {
 				t.Errorf("%s, %q: got %v %s, want %v %v %v", database, c.SQL, got.words(), got.settings(), c.Traits, c.Local, c.Session)
 			}
 
-			// An unfinished text must not cause a panic.
+			// Truncated SQL must not cause a panic.
 			for end := range len(c.SQL) {
 				Analyze(syntaxOf(database), SQL{Text: c.SQL[:end]})
 				ParseControl(c.SQL[:end])

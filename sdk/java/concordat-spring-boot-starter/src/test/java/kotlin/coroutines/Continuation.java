@@ -1,4 +1,7 @@
 package kotlin.coroutines;
 
-/** The last parameter of a compiled suspend function. Kotlin's own library would change how Spring runs every test. */
+/**
+ * A stub for the last parameter of a compiled suspend function. Adding the real Kotlin library would change Spring's
+ * behavior in every test.
+ */
 public interface Continuation<T> {}

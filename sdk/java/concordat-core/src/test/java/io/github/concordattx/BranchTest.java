@@ -69,7 +69,7 @@ class BranchTest {
                         "mark_branch; PREPARE TRANSACTION 'id:Run45678:q'");
     }
 
-    /** Otherwise the driver could not keep it prepared. */
+    /** The SQL must be identical for all runs, so that the driver can keep it prepared. */
     @Test
     void theTextOfTheBeginDoesNotNameTheRun() throws Exception {
         serve(() -> execute(source.getConnection(), "UPDATE 1"));

@@ -16,18 +16,21 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
 import javax.sql.DataSource;
 
-/** A pool that records one line for each round trip, and fails a statement on the table "missing". The suite in test/sdk uses real databases. */
+/**
+ * A fake pool that records one line per round trip, and fails any statement on the table "missing". Tests against real
+ * databases are in test/sdk.
+ */
 public final class FakePostgres {
     public final List<String> trips = new CopyOnWriteArrayList<>();
-    /** The same lines, with the arguments of the routines. */
+    /** Like {@code trips}, but including the routines' arguments. */
     public final List<String> texts = new CopyOnWriteArrayList<>();
 
     final AtomicInteger inUse = new AtomicInteger();
-    /** What the database says when it is asked whether anything has written. */
+    /** The answer to return when the library asks whether the branch has written. */
     public volatile boolean hasWritten;
     /** Whether the table concordat.setting has a row. */
     public volatile boolean listsSettings;
-    /** Gets the text of each round trip of a statement, and may fail it. */
+    /** Receives the SQL of each round trip, and can throw to inject an error. */
     public volatile Interceptor interceptor = sql -> {};
 
     public interface Interceptor {
@@ -59,7 +62,7 @@ public final class FakePostgres {
         return self.get();
     }
 
-    /** The text is null unless the statement is prepared. */
+    /** Creates a fake statement. Pass the SQL for a prepared statement, and otherwise null. */
     private Statement statement(String prepared) {
         List<Object> parameters = new ArrayList<>();
         return fake(PreparedStatement.class, (method, args) -> switch (method) {
@@ -102,7 +105,7 @@ public final class FakePostgres {
         return fake(ResultSet.class, (method, args) -> switch (method) {
             case "next" -> more.getAndSet(false);
             case "getMetaData" -> fake(ResultSetMetaData.class, (m, a) -> 1);
-            default -> value; // As an answer to other queries, a receipt means "no".
+            default -> value; // Boolean queries get the receipt too, and interpret it as false.
         });
     }
 

@@ -14,10 +14,10 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicReference;
 
-/** Requests of a service, and the cases that the libraries of all languages share. */
+/** Builds incoming requests for tests, and loads the test cases shared by the libraries for all languages. */
 public final class Fixtures {
     static final SigningKeys KEYS = SigningKeys.parse("k".repeat(32));
-    /** The same keys, as the parts use them. */
+    /** The same keys in their internal representation. */
     static final Keys WIRE_KEYS = KEYS.keys;
 
     private Fixtures() {}
@@ -30,7 +30,7 @@ public final class Fixtures {
         }
     }
 
-    /** Returns the headers of a call, which asks to hold unless the tickets are null. */
+    /** Returns the headers for a call. The call asks for a hold unless {@code tickets} is null. */
     static Transport.Headers headers(List<Ticket> tickets) {
         return headers(tickets, null);
     }
@@ -42,7 +42,7 @@ public final class Fixtures {
         return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();
     }
 
-    /** Returns the request behind the public class. */
+    /** Returns the internal request behind an {@link IncomingRequest}. */
     static Request requestOf(IncomingRequest handler) {
         AtomicReference<Request> request = new AtomicReference<>();
         handler.run(() -> request.set(Context.currentRequest()));

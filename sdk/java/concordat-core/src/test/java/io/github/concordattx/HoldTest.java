@@ -28,7 +28,10 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 
-/** What the black-box suite cannot set up: special pools, JDBC objects that outlive a call, and two services in a JVM. */
+/**
+ * Tests holds in situations that the black-box suite cannot set up: special pools, JDBC objects that outlive a call,
+ * and two services in one JVM.
+ */
 class HoldTest {
     private final FakePostgres database = new FakePostgres();
     private final DataSource source = new ConcordatDataSource(database.pool).withPlainPool(true);
@@ -98,7 +101,7 @@ class HoldTest {
         incoming.run(() -> update(source));
         Thread drop = new Thread(Fixtures.requestOf(incoming).hold()::drop);
 
-        // The monitor stops the drop after it has ended the hold, and before it tells the request.
+        // Holding the monitor pauses the drop after it has ended the hold, but before it fails the request.
         synchronized (Fixtures.requestOf(incoming).run) {
             drop.start();
             while (drop.isAlive() && drop.getState() != Thread.State.BLOCKED) {
@@ -238,7 +241,7 @@ class HoldTest {
         }
     }
 
-    /** The database only tells whether the branch has ever written, even if that was rolled back. */
+    /** The database reports any earlier write, even a rolled-back one. It must not be attributed to a later read. */
     private void checkFailedReadAfterAViewHasWritten(int status) throws Exception {
         database.hasWritten = true;
         IncomingRequest first = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));

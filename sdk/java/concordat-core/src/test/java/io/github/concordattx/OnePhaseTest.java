@@ -26,7 +26,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.MethodSource;
 
-/** What can happen while a one-phase commit is under way. The suite in test/sdk cannot choose that moment. */
+/** Injects events during a one-phase commit, which the black-box suite in test/sdk cannot time precisely. */
 class OnePhaseTest {
     private static final String STATUS =
             "{\"cluster_id\": \"c\", \"ready\": true, \"leader\": \"n1\", \"index\": \"1\"}";
@@ -34,7 +34,7 @@ class OnePhaseTest {
     private final FakePostgres database = new FakePostgres();
     private final DataSource source = new ConcordatDataSource(database.pool).withPlainPool(true);
     private final List<Outcome> outcomes = new ArrayList<>();
-    /** The paths of all requests to the cluster but those for its status. */
+    /** The paths of all requests sent to the cluster, except status requests. */
     private final List<String> posted = new CopyOnWriteArrayList<>();
 
     private HttpServer node;
@@ -161,7 +161,7 @@ class OnePhaseTest {
         assertThat(database.trips).contains("abort");
     }
 
-    /** A run that the deadline cuts short otherwise reports the conflict of the run before. */
+    /** A run cut short by the deadline normally reports the previous run's conflict, which implies a rollback. */
     @Test
     void anEarlierConflictDoesNotHideAnUnknownOutcome() {
         transaction = transaction.timeout(Duration.ofSeconds(60)).deadline(Duration.ofSeconds(50));

@@ -24,13 +24,13 @@ import java.util.Set;
 import java.util.stream.Collectors;
 import org.junit.jupiter.api.Test;
 
-/** The structure of ADR 0083. */
+/** Enforces the library's layering, as defined in ADR 0083. */
 class PartsTest {
     private static final String ROOT = "io.github.concordattx";
     private static final List<String> PARTS =
             List.of("support", "wire", "cluster", "branch", "localtx", "hold", "request", "caller", "adapters");
 
-    /** The public types that the parts use too. The rest of the public API is a face that comes after all parts. */
+    /** The public types that internal layers may use. The rest of the public API is a facade above all layers. */
     private static final DescribedPredicate<JavaClass> SUPPORT_TYPES = belongToAnyOf(Action.class, Work.class);
 
     private static final DescribedPredicate<JavaClass> WIRE_TYPES = belongToAnyOf(
@@ -85,7 +85,7 @@ class PartsTest {
 
     @Test
     void noTwoFilesOfDifferentPackagesImportEachOther() {
-        // The order of the parts does not show this, because some public types count as members of a part.
+        // The layer order cannot detect this, because some public types are treated as members of a layer.
         Set<List<String>> imports = LIBRARY.stream()
                 .flatMap(type -> type.getDirectDependenciesFromSelf().stream())
                 .filter(use -> !use.getOriginClass()
@@ -123,7 +123,7 @@ class PartsTest {
 
     @Test
     void onlyTheDialectsKnowWhichDatabaseItIs() {
-        // The scanner gets a syntax from the dialect.
+        // The scanner is exempt, because it needs the dialect's syntax.
         noClasses()
                 .that()
                 .haveNameNotMatching(".*\\.(Dialect|Postgres|Mysql|TestModeDialect|Syntax|SqlTextScanner)(\\$.*)?")

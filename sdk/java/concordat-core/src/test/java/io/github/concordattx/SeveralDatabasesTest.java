@@ -28,7 +28,7 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.postgresql.ds.PGSimpleDataSource;
 
-/** Which threads prepare and settle the branches of a request. */
+/** Tests how a request's branches are prepared and settled in parallel, and on which threads. */
 @Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class SeveralDatabasesTest {
     /** Serves as the answer to a Status and to a Submit. */
@@ -92,7 +92,7 @@ class SeveralDatabasesTest {
         write(knownPool(second));
     }
 
-    /** Adds an event to the statements that contain a text. */
+    /** Runs {@code event} whenever the database receives a statement that contains {@code text}. */
     private static void during(FakePostgres database, String text, Action<SQLException> event) {
         FakePostgres.Interceptor earlier = database.interceptor;
         database.interceptor = sql -> {
@@ -103,7 +103,7 @@ class SeveralDatabasesTest {
         };
     }
 
-    /** Neither database answers such a statement before both have received it. */
+    /** Blocks a matching statement until both databases have received it, which proves that they run in parallel. */
     private void meetAt(String text) {
         Phaser both = new Phaser(2);
         databases.forEach(database -> during(database, text, both::arriveAndAwaitAdvance));
@@ -124,7 +124,7 @@ class SeveralDatabasesTest {
     @Test
     void oneDatabaseNeedsNoThread() throws SQLException {
         transaction.run(() -> {
-            knownPool(first).getConnection().close(); // Without a statement, it does not count.
+            knownPool(first).getConnection().close(); // This branch never begins, so it needs no thread.
             write(knownPool(second));
         });
         assertThat(second.trips).endsWith(COMMIT);
@@ -176,7 +176,7 @@ class SeveralDatabasesTest {
         assertThat(second.trips).endsWith(ROLLBACK);
     }
 
-    /** The second database answers only when the interrupted caller has finished its own step, and is waiting. */
+    /** Interrupts the caller, and delays the second database until the caller is waiting for it. */
     private void interruptDuring(String text) {
         Thread caller = Thread.currentThread();
         AtomicBoolean interrupted = new AtomicBoolean();

@@ -217,7 +217,7 @@ class TestModeTest {
         assertThat(rows()).containsExactly("1");
     }
 
-    /** The run must fail although its function catches the exception. */
+    /** Asserts that the run fails even though its function catches the exception. */
     private static void assertRefused(Transaction outer, Runnable step, String remedy) {
         assertThatThrownBy(() -> outer.run(() -> assertThatThrownBy(step::run).hasMessageContaining(remedy)))
                 .isInstanceOf(ConcordatException.RollbackOnly.class)

@@ -12,7 +12,7 @@ public final class Callers {
 
     private Callers() {}
 
-    /** Returns the receipts header with which a service that has written answers a request header. */
+    /** Returns the receipts header that a service would send for this request header after writing. */
     public static String receiptFor(String method, String header) {
         SignedHeader request = Signing.verify(method, header, KEYS.keys, System.currentTimeMillis());
         return request.signResponse("1 shop=" + request.terms().name() + ":q");

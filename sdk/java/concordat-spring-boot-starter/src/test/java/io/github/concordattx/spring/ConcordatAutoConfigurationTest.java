@@ -184,7 +184,7 @@ class ConcordatAutoConfigurationTest {
         service.withUserConfiguration(TestModeConfiguration.class)
                 .run(context -> assertThat(context).hasNotFailed());
 
-        // Spring has read this property in the runs above, so it does not end the test's process.
+        // Spring already cached this property in the runs above, so setting it does not exit the JVM.
         service.withSystemProperties("spring.context.exit=onRefresh")
                 .run(context -> assertThat(context).hasNotFailed());
     }

@@ -16,7 +16,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 
-/** The suite for libraries has the same case with Resilience4j. */
+/** Uses a fake circuit breaker. The suite in test/sdk covers the same case with Resilience4j. */
 class FeignThreadCheckTest {
     interface Stock {
         @RequestLine("POST /take")

@@ -34,7 +34,7 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import org.springframework.web.reactive.function.client.WebClient;
 
-/** Clients that are beans, whoever has made them. The suite for libraries covers Spring Cloud's load balancer. */
+/** Tests HTTP client beans, however they were created. The suite in test/sdk covers Spring Cloud's load balancer. */
 @SuppressWarnings({"deprecation", "removal"})
 class HttpClientBeansTest {
     interface Orders {
@@ -167,7 +167,7 @@ class HttpClientBeansTest {
             try {
                 handler.run();
             } catch (ConcordatException ignored) {
-                // The run has that failure.
+                // The run has recorded the failure, and finish() reports it.
             }
         });
         return request.finish(200).text();

@@ -55,7 +55,7 @@ import org.springframework.web.reactive.function.client.WebClient;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 
-/** The clients of Spring Boot's builders, against a service that answers a POST with a redirect. */
+/** Tests the clients from Spring Boot's builders against a service that answers a POST with a redirect. */
 @SpringJUnitConfig
 @SuppressWarnings({"deprecation", "removal"})
 class HttpClientsTest {
@@ -127,7 +127,7 @@ class HttpClientsTest {
         }
     }
 
-    /** Sends half of a body, and closes the connection when the test says so. A query makes it a call that only reads. */
+    /** Sends half of a body, and closes the connection on the test's signal. A query string marks a read-only call. */
     private void serveHalf(HttpExchange exchange) throws IOException {
         String header = exchange.getRequestHeaders().getFirst(OutgoingCall.TRANSACTION);
         boolean writes = exchange.getRequestURI().getQuery() == null;
@@ -147,7 +147,7 @@ class HttpClientsTest {
         throw new IOException("the server closes the connection of a handler that throws");
     }
 
-    /** Returns a call of each HTTP client that leaves the body to the application. */
+    /** Returns, for each HTTP client, a call that streams the response body to the application. */
     private Map<String, Callable<InputStream>> streamingCalls(String target) {
         RestClient simple = RestClient.builder()
                 .requestFactory(new SimpleClientHttpRequestFactory())
@@ -188,7 +188,7 @@ class HttpClientsTest {
             try {
                 body.readAllBytes();
             } catch (IOException | RuntimeException ignored) {
-                // The application takes the call as not done, and goes on.
+                // The application treats the call as failed, and continues.
             }
         }
     }
@@ -210,7 +210,7 @@ class HttpClientsTest {
     @Test
     void closingABodyEarlyIsHarmless() throws Exception {
         var calls = new HashMap<>(streamingCalls(url + "/half"));
-        calls.remove("WebClient"); // has the next two tests
+        calls.remove("WebClient"); // The next two tests cover WebClient.
         for (var call : calls.entrySet()) {
             assertThat(failureOf(() -> call.getValue().call().close()))
                     .as(call.getKey())

@@ -17,8 +17,8 @@ import org.springframework.context.annotation.AnnotationConfigApplicationContext
 import org.springframework.context.annotation.Configuration;
 
 /**
- * An application starts without the starter's optional dependencies. Spring Boot's FilteredClassLoader would hide them
- * only from conditions, and not from the starter's own classes, so each application gets a class path of its own.
+ * Tests that applications start without the starter's optional dependencies. Each case gets its own class path, because
+ * Spring Boot's FilteredClassLoader hides classes only from conditions, not from the starter's own code.
  */
 class OptionalDependenciesTest {
     @Configuration(proxyBeanMethods = false)

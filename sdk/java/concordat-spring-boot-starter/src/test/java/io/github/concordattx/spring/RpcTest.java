@@ -22,9 +22,9 @@ import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 
-/** What the starter does for Dubbo and gRPC, in an application without a web server. The suite tests the adapters. */
+/** Tests the Dubbo and gRPC auto-configuration without a web server. The suite in test/sdk tests the adapters. */
 class RpcTest {
-    /** This is 127.0.0.1. Given that in its usual form, Dubbo would use the other interfaces. */
+    /** 127.0.0.1 as an integer. Given the dotted form, Dubbo would use the other network interfaces instead. */
     private static final String LOOPBACK = "2130706433";
 
     private static final String KEY = "concordat.signing-keys=" + "k".repeat(32);

@@ -50,7 +50,7 @@ import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
-/** Annotations, JPA and caches, tested as an application would test them. */
+/** Tests annotations, JPA and caches in test mode, as an application would. */
 @SpringJUnitConfig
 @ConcordatTestMode
 class SpringTransactionsTest {

@@ -38,6 +38,7 @@ public final class Hold {
     private HeldCall active;
     /** Whether {@link #check} is pinging the connections. The next call must wait until it finishes. */
     private boolean checking;
+
     private boolean ended;
     private Future<?> nextCheck;
 

@@ -12,7 +12,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import org.junit.jupiter.api.Test;
 
-/** A branch on its own, without local transactions or a request. */
+/** Tests a branch in isolation, without local transactions or a request. */
 class BranchLifeTest {
     private final FakePostgres database = new FakePostgres();
 
@@ -37,7 +37,7 @@ class BranchLifeTest {
                 new NoUsers());
     }
 
-    /** The timeout would find a connection in a branch that has not begun, and return it without a rollback. */
+    /** Midway through a handover, a timeout would see a branch that has not begun, and skip its rollback. */
     @Test
     void theTimeoutOfTheNextCallCannotSeeHalfAHandOver() throws Exception {
         Branch earlier = newBranch("shop");
@@ -57,7 +57,7 @@ class BranchLifeTest {
         assertThat(next.dialect()).isNotNull();
     }
 
-    /** Any lock is the pool's then, and the routines may not even be installed. */
+    /** After a failed begin, any session lock belongs to the pool, and the routines may not even be installed. */
     @Test
     void aFailedBeginIsFollowedOnlyByARollback() throws SQLException {
         Branch branch = newBranch("missing");

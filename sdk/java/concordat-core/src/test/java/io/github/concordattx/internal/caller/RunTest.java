@@ -23,7 +23,7 @@ class RunTest {
         assertThat(outcomesIfTheReleaseSays("OUTCOME_UNSPECIFIED")).containsExactly(Outcome.UNDECIDED);
     }
 
-    /** Returns what the callbacks of a run are told. */
+    /** Returns the outcomes that a run's callbacks receive, given the cluster's response to its Release. */
     private static List<Outcome> outcomesIfTheReleaseSays(String outcome) throws IOException {
         HttpServer node = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
         node.createContext("/", exchange -> {

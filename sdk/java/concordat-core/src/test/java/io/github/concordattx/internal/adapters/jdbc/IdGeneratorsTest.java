@@ -21,8 +21,8 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
 /**
- * This module's tests have neither Hibernate nor Spring, like a container whose applications share the library. The suite
- * in test/sdk runs their real generators.
+ * Simulates a container whose applications share the library: neither Hibernate nor Spring is on this module's class
+ * path. The suite in test/sdk tests the real generators.
  */
 class IdGeneratorsTest {
     private static final String GENERATOR = """

@@ -37,7 +37,7 @@ import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 
-/** Hibernate with a JCache provider, which caches an entity, its collection and a query. */
+/** Tests Hibernate with a JCache provider that caches an entity, its collection and a query. */
 @TestInstance(TestInstance.Lifecycle.PER_CLASS)
 class HibernateCachesTest {
     @Entity(name = "account")
@@ -119,7 +119,7 @@ class HibernateCachesTest {
                                 .executeUpdate()));
     }
 
-    /** Makes the change in the current run. Others must not see it, and they offer the old rows to the caches. */
+    /** Makes a change in the current run, and checks that outside readers still see, and try to cache, the old rows. */
     private void makeUnseen(Change change) {
         entities.runInTransaction(change.work);
         assertThat(read()).isEqualTo(change.result);

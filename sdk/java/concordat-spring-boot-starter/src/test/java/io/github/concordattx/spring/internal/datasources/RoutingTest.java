@@ -121,7 +121,7 @@ class RoutingTest {
                         () -> new DynamicRoutingDataSource(List.of(() -> Map.of("a", fromProperties))))
                 .run(context -> {
                     DynamicRoutingDataSource router = context.getBean(DynamicRoutingDataSource.class);
-                    router.addDataSource("b_1", b); // the group b
+                    router.addDataSource("b_1", b); // The name puts this pool in group b.
 
                     assertRoutesAndTakesPart(new DelegatingDataSource(router) {
                         @Override

@@ -22,7 +22,7 @@ import org.springframework.kafka.core.ProducerFactory;
 import org.springframework.transaction.support.AbstractPlatformTransactionManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
-/** Spring's real templates, on brokers that only record the names of the methods that are called. */
+/** Tests Spring's real messaging templates against fake brokers that only record method calls. */
 class BrokerTransactionsTest {
     private final List<String> calls = new ArrayList<>();
     private final JmsTemplate jms = new JmsTemplate(broker(ConnectionFactory.class));
