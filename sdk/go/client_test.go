@@ -84,7 +84,8 @@ func TestEndOfARun(t *testing.T) {
 			if c.id != "" {
 				options = append(options, WithID(c.id))
 			}
-			callbacks, rollbackCallbacks := 0, 0
+			callbacks := 0
+			rollbackCallbacks := 0
 			result, err := w.Transaction(background, func(ctx context.Context) error {
 				return errors.Join(w.write(ctx), AfterCommit(ctx, func(context.Context) { callbacks++ }), AfterRollback(ctx, func(context.Context) { rollbackCallbacks++ }))
 			}, options...)
@@ -216,7 +217,8 @@ func TestTransactionIsNamedAfterItsFunction(t *testing.T) {
 
 func TestSubmitAndGet(t *testing.T) {
 	w := newWorld(t)
-	n, branches := w.nodes[0], []Branch{{"kv", map[string]int{"n": 1}}}
+	n := w.nodes[0]
+	branches := []Branch{{"kv", map[string]int{"n": 1}}}
 	n.set("submit", `{"outcome": "COMMIT", "pending": ["kv"], "branches": [{"participant": "kv", "result": [7]}, {"participant": "other", "result": null}]}`)
 	n.on(func(call string, req *http.Request, _ cluster.Submission) {
 		if call != "status" {
@@ -354,7 +356,8 @@ func TestConnectionsAreKept(t *testing.T) {
 }
 
 func TestCredentials(t *testing.T) {
-	w, dir := newWorld(t), t.TempDir()
+	w := newWorld(t)
+	dir := t.TempDir()
 	var caller atomic.Value
 	w.nodes[0].on(func(_ string, req *http.Request, _ cluster.Submission) {
 		name := req.Header.Get("Authorization")
@@ -376,7 +379,9 @@ func TestCredentials(t *testing.T) {
 	certificate, key := w.ca.issue(t, "client/mounted", "127.0.0.1")
 	writeFile(t, dir, "tls.crt", certificate)
 	writeFile(t, dir, "tls.key", key)
-	ca, file, nodes := writeFile(t, dir, "ca.crt", w.ca.pem()), w.ca.credentials(t, dir, "file"), []string{w.servers[0].URL}
+	ca := writeFile(t, dir, "ca.crt", w.ca.pem())
+	file := w.ca.credentials(t, dir, "file")
+	nodes := []string{w.servers[0].URL}
 	at := func(identity, ip string) []string { return []string{w.ca.serve(t, identity, ip, w.nodes[0]).URL} }
 	for want, config := range map[string]Config{
 		"/client/file":         {Nodes: nodes, Credentials: file},

@@ -37,7 +37,8 @@ func TestMain(m *testing.M) {
 		os.Unsetenv("CONCORDAT_" + name)
 	}
 	os.Setenv("CONCORDAT_SIGNING_KEYS", keys[0])
-	cluster.StatusTimeout, cluster.ReleaseWait = time.Minute, time.Minute
+	cluster.StatusTimeout = time.Minute
+	cluster.ReleaseWait = time.Minute
 	os.Exit(m.Run())
 }
 
@@ -113,10 +114,15 @@ func newAuthority(t testing.TB) *authority {
 func (a *authority) sign(t testing.TB, template *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKey) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(t, err)
-	template.SerialNumber, template.NotBefore, template.NotAfter = big.NewInt(1), time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
-	parent, signer := a.certificate, a.key
+	template.SerialNumber = big.NewInt(1)
+	template.NotBefore = time.Now().Add(-time.Hour)
+	template.NotAfter = time.Now().Add(time.Hour)
+	parent := a.certificate
+	signer := a.key
 	if parent == nil {
-		template.Subject.CommonName, parent, signer = "CA", template, key
+		template.Subject.CommonName = "CA"
+		parent = template
+		signer = key
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), signer)
 	must(t, err)
@@ -209,7 +215,8 @@ func (n *node) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	_ = json.Unmarshal(text, &body)
 	n.add(call + "@" + n.name + " " + string(text))
 	n.mu.Lock()
-	answer, before := n.script[call][0], n.before
+	answer := n.script[call][0]
+	before := n.before
 	if len(n.script[call]) > 1 {
 		n.script[call] = n.script[call][1:]
 	}
@@ -269,7 +276,9 @@ func newWorld(t testing.TB, statuses ...string) *world {
 			"status": {status}, "submit": {"COMMIT"}, "release": {"ABORT"}, "get": {"404 NOT_FOUND"}, "check": {"free"}, "report": {"{}"},
 		}}
 		server := w.ca.serve(t, "node/"+n.name, "127.0.0.1", n)
-		w.nodes, w.servers, config.Nodes = append(w.nodes, n), append(w.servers, server), append(config.Nodes, server.URL)
+		w.nodes = append(w.nodes, n)
+		w.servers = append(w.servers, server)
+		config.Nodes = append(config.Nodes, server.URL)
 	}
 	var err error
 	w.Client, err = NewClient(config)

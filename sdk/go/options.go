@@ -17,7 +17,12 @@ type Option func(*caller.Options)
 //
 // The id must be 1 to 48 characters from [A-Za-z0-9._-], and start with the prefix in the client's grant. It can be
 // reused after the function returns an error, but not after the cluster has logged an abort.
-func WithID(id string) Option { return func(o *caller.Options) { o.ID, o.ChosenID = id, true } }
+func WithID(id string) Option {
+	return func(o *caller.Options) {
+		o.ID = id
+		o.ChosenID = true
+	}
+}
 
 // WithTimeout sets the time limit for each run, which also bounds how long a crashed caller can hold locks. The default
 // is 10 s and the maximum is 60 s. For [Client.Submit], it limits the voting phase: 50 ms to 60 s, and 5 s by default.

@@ -17,14 +17,16 @@ func (j *journal) Write(line []byte) (int, error) {
 }
 
 func captureLog(t *testing.T) *journal {
-	logged, previous := &journal{}, log.Writer()
+	logged := &journal{}
+	previous := log.Writer()
 	log.SetOutput(logged)
 	t.Cleanup(func() { log.SetOutput(previous) })
 	return logged
 }
 
 func TestLenientPoolLogsEachPlaceWithoutAContextOnce(t *testing.T) {
-	w, logged := newWorld(t), captureLog(t)
+	w := newWorld(t)
+	logged := captureLog(t)
 	url := serve(t, onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { is(t, w.write(req.Context()), nil) })))
 
 	// Code that follows the warning's advice is not logged.
@@ -45,7 +47,8 @@ func TestLenientPoolLogsEachPlaceWithoutAContextOnce(t *testing.T) {
 
 // This test pins down the limitation that the documentation of Lenient describes.
 func TestLenientPoolRefusesOnlyOnTheGoroutineOfTheMiddleware(t *testing.T) {
-	w, logged := newWorld(t), captureLog(t)
+	w := newWorld(t)
+	logged := captureLog(t)
 	results := make(chan error, 1)
 	careless := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { results <- w.write(context.Background()) })
 	call := func(handler http.Handler) error {

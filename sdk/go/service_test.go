@@ -42,7 +42,9 @@ func TestRoutes(t *testing.T) {
 		"GET /required":        "joined",
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		req, resp, got := httptest.NewRequest(method, path, nil), httptest.NewRecorder(), "refused"
+		req := httptest.NewRequest(method, path, nil)
+		resp := httptest.NewRecorder()
+		got := "refused"
 		req.Header.Set(TransactionHeader, newHeaderFor(method))
 
 		service.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
@@ -95,7 +97,8 @@ func TestServiceThatHasWrappedNothingFails(t *testing.T) {
 		request.HasWrapped.Store(false)
 		wrap()
 
-		req, resp := httptest.NewRequest("POST", "/", nil), httptest.NewRecorder()
+		req := httptest.NewRequest("POST", "/", nil)
+		resp := httptest.NewRecorder()
 		req.Header.Set(TransactionHeader, newHeaderFor("POST"))
 		onAllRoutes(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(resp, req)
 		equal(t, "failed with "+wrapped, strings.HasPrefix(resp.Header().Get(ReceiptsHeader), "failed rollback-only"), wrapped == "nothing")

@@ -122,7 +122,8 @@ func TestCurrentID(t *testing.T) {
 
 	var inRun, inOutside string
 	result, _ := client.Transaction(background, func(ctx context.Context) error {
-		inRun, inOutside = CurrentID(ctx), CurrentID(Outside(ctx))
+		inRun = CurrentID(ctx)
+		inOutside = CurrentID(Outside(ctx))
 		return errors.New("declined")
 	}, WithID("order-1"))
 	equal(t, "ids", fmt.Sprintf("%q %q %q", result.ID, inRun, inOutside), `"order-1" "order-1" ""`)

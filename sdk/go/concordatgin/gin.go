@@ -52,7 +52,8 @@ func recoveryFollows(handlers []string) (follows bool) {
 	for _, name := range handlers {
 		switch {
 		case strings.HasSuffix(name, "/concordatgin.ReportErrors"):
-			adapterSeen, follows = true, false
+			adapterSeen = true
+			follows = false
 		case strings.Contains(name, ".CustomRecoveryWithWriter."):
 			follows = adapterSeen
 		}

@@ -33,7 +33,8 @@ const (
 	receiptsKey    = "concordat-receipts"
 	methodKey      = "concordat-method" // the method that began a hold, for routing the request that ends it
 
-	holdsService, endMethod = "concordat.Holds", "End"
+	holdsService = "concordat.Holds"
+	endMethod    = "End"
 )
 
 var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context of concordat.Outside if its work may commit alone")
@@ -97,7 +98,8 @@ func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 	outcome := http.StatusInternalServerError // stays 500 if the handler panics
 	defer func() {
 		if failure := send(ctx, incoming.Finish(outcome)); failure != nil {
-			resp, err = nil, failure
+			resp = nil
+			err = failure
 		}
 	}()
 

@@ -31,7 +31,8 @@ type tracer struct{ otel trace.Tracer }
 func (t tracer) Start(ctx context.Context, name string, incoming http.Header) (context.Context, func(map[string]any, bool)) {
 	kind := trace.SpanKindInternal
 	if instrumented := trace.SpanContextFromContext(ctx).IsValid(); incoming != nil && !instrumented {
-		ctx, kind = propagation.TraceContext{}.Extract(ctx, propagation.HeaderCarrier(incoming)), trace.SpanKindServer
+		ctx = propagation.TraceContext{}.Extract(ctx, propagation.HeaderCarrier(incoming))
+		kind = trace.SpanKindServer
 	}
 	ctx, span := t.otel.Start(ctx, name, trace.WithSpanKind(kind))
 

@@ -263,7 +263,8 @@ func (d *db) query(ctx context.Context, r *request.Request, err error, sql strin
 			live, err := conn.Query(s.Ctx, sql, args...)
 			if err == nil {
 				result = newRows(s, live, conn)
-				result.statement, s.Rows = s, result
+				result.statement = s
+				s.Rows = result
 			}
 			return err
 		})
@@ -284,14 +285,17 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	case r == nil:
 		return guardedBatch{d.outside.SendBatch(ctx, batch), d}
 	}
-	results, queries := &batchResults{queries: batch.QueuedQueries}, batch.QueuedQueries
+	results := &batchResults{queries: batch.QueuedQueries}
+	queries := batch.QueuedQueries
 	if len(queries) > 0 && d.savepoint == nil {
 		if control, ok := sqltext.ParseControl(queries[0].SQL); ok && control.Begin {
 			// This BEGIN was queued by Batch.BeginTx.
 			if results.tx, err = d.begin(ctx, r, control.Mode); err != nil {
 				return failedBatch(batch, err)
 			}
-			d, queries, results.rows = &results.tx.(*tx).db, queries[1:], []*rows{{tag: pgconn.NewCommandTag("BEGIN")}}
+			d = &results.tx.(*tx).db
+			queries = queries[1:]
+			results.rows = []*rows{{tag: pgconn.NewCommandTag("BEGIN")}}
 		}
 	}
 	// Send the batch without its callbacks. They run later, when they are free to use the pool.

@@ -47,7 +47,9 @@ func clone(values [][]byte) [][]byte {
 // finish frees the connection. seen reports whether the application will receive any resulting error.
 func (r *rows) finish(seen bool) {
 	r.live.Close()
-	r.tag, r.err, r.live = r.live.CommandTag(), r.live.Err(), nil
+	r.tag = r.live.CommandTag()
+	r.err = r.live.Err()
+	r.live = nil
 	if r.statement != nil {
 		r.statement.End(r.err, seen)
 	}
@@ -99,7 +101,8 @@ func (r *rows) close(seen bool) error {
 	} else if seen {
 		r.markSeen()
 	}
-	r.current, r.rest = nil, nil
+	r.current = nil
+	r.rest = nil
 	return r.err
 }
 
@@ -220,7 +223,8 @@ func (b *batchResults) next() *rows {
 		return &rows{startErr: err, err: err}
 	}
 	next := b.rows[0]
-	b.queries, b.rows = b.queries[1:], b.rows[1:]
+	b.queries = b.queries[1:]
+	b.rows = b.rows[1:]
 	return next
 }
 
@@ -242,7 +246,8 @@ func (b *batchResults) Close() error {
 		if callback := b.queries[0].Fn; callback == nil {
 			b.next()
 		} else if err := callback(b); err != nil {
-			b.err, b.rows = err, nil
+			b.err = err
+			b.rows = nil
 		}
 	}
 	return b.err

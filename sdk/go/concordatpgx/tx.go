@@ -39,7 +39,8 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 	if d.held {
 		// On an acquired connection, direct statements join this transaction, and ending it does not release the
 		// connection.
-		d.savepoint, t.release = savepoint, func() { d.savepoint = nil }
+		d.savepoint = savepoint
+		t.release = func() { d.savepoint = nil }
 	}
 	return t, nil
 }

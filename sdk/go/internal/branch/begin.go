@@ -65,7 +65,8 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 // connect acquires a connection. Waiting for pools can deadlock just like waiting for locks, so a run that may already
 // hold other resources waits only briefly.
 func (b *Branch) connect(ctx context.Context, options Options) (err error) {
-	limited, limit := ctx, b.scope.ConnectionTimeout()
+	limited := ctx
+	limit := b.scope.ConnectionTimeout()
 	if options.MayBlockOthers {
 		var cancel func()
 		limited, cancel = context.WithTimeout(ctx, limit)
@@ -105,7 +106,8 @@ func (b *Branch) beginArguments() string {
 	if b.Pool.Participant != "" {
 		participant = "'" + b.Pool.Participant + "'"
 	}
-	timeout, lockTimeout := wire.Millis(b.scope.Remaining()), wire.Millis(b.scope.LockTimeout)
+	timeout := wire.Millis(b.scope.Remaining())
+	lockTimeout := wire.Millis(b.scope.LockTimeout)
 	return fmt.Sprintf("'%s', %s, %s, %t, %s, %d", b.scope.Run, timeout, lockTimeout, b.independent, participant, schemaVersion)
 }
 

@@ -87,7 +87,10 @@ type callState struct {
 }
 
 // PassTo assigns a held branch to a request, which may be its current one, and resets the per-request state.
-func (b *Branch) PassTo(scope *Scope) { b.scope, b.callState = scope, callState{} }
+func (b *Branch) PassTo(scope *Scope) {
+	b.scope = scope
+	b.callState = callState{}
+}
 
 // IsHeld reports whether the branch may serve several requests.
 func (b *Branch) IsHeld() bool { return b.Depth > 0 }
@@ -179,7 +182,8 @@ func (b *Branch) Discard() { b.discard = true }
 func (b *Branch) Release() {
 	if b.Conn != nil {
 		b.Conn.Release(b.discard)
-		b.Conn, b.discard = nil, false
+		b.Conn = nil
+		b.discard = false
 	}
 	if b.freePlace != nil {
 		b.freePlace()

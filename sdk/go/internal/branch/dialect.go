@@ -116,7 +116,8 @@ type protocol interface {
 func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 	if test {
 		version, _ := first(b.Conn.Query(ctx, selectVersion)) // SQLite and mocks answer with an error
-		b.Dialect, b.protocol = testDialect(isPostgres(version)), &testProtocol{b: b}
+		b.Dialect = testDialect(isPostgres(version))
+		b.protocol = &testProtocol{b: b}
 		return nil
 	}
 
@@ -124,9 +125,11 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 	case err != nil:
 		return err
 	case isPostgres(version):
-		b.Dialect, b.protocol = &postgresDialect, postgresProtocol{b}
+		b.Dialect = &postgresDialect
+		b.protocol = postgresProtocol{b}
 	default:
-		b.Dialect, b.protocol = &mysqlDialect, &mysqlProtocol{b: b, mariaDB: strings.Contains(version, "MariaDB")}
+		b.Dialect = &mysqlDialect
+		b.protocol = &mysqlProtocol{b: b, mariaDB: strings.Contains(version, "MariaDB")}
 	}
 	return nil
 }

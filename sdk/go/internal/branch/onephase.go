@@ -25,7 +25,8 @@ func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
 	if b.commitErr = b.protocol.commitOnePhase(ctx, closing); b.commitErr != nil {
 		return b.explain(b.commitErr, "commit")
 	}
-	b.state, b.committed = done, true
+	b.state = done
+	b.committed = true
 	b.Release()
 	return nil
 }

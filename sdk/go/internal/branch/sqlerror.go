@@ -165,7 +165,10 @@ const AdviceNotify = "let the receiver poll a table instead, as docs/guides/job-
 
 // sessionHasEnded reports whether an error came from the driver, or from a server that is closing the connection.
 func sessionHasEnded(state string, number int) bool {
-	const connectionException, operatorIntervention = "08", "57P"
+	const (
+		connectionException  = "08"
+		operatorIntervention = "57P"
+	)
 
 	return state == "" || state == stateIdleTimeout || strings.HasPrefix(state, connectionException) || strings.HasPrefix(state, operatorIntervention) ||
 		number == numberConnectionKilled || number == numberIdleTimeout
@@ -174,7 +177,12 @@ func sessionHasEnded(state string, number int) bool {
 // canFollowCommit reports whether the database may have committed despite this error. For example, if a cancellation
 // arrives during the commit, PostgreSQL can report it afterwards, while logging the statement's duration.
 func canFollowCommit(state string, number int) bool {
-	const insufficientResources, operatorIntervention, systemError, internalError = "53", "57", "58", "XX"
+	const (
+		insufficientResources = "53"
+		operatorIntervention  = "57"
+		systemError           = "58"
+		internalError         = "XX"
+	)
 
 	return sessionHasEnded(state, number) || slices.Contains([]string{insufficientResources, operatorIntervention, systemError, internalError}, state[:min(len(state), 2)])
 }

@@ -13,8 +13,13 @@ func testDialect(postgres bool) *Dialect {
 		d = postgresDialect
 	}
 
-	d.Settings, d.Locks, d.SelectHasEverWritten, d.selectParticipant = nil, nil, "", ""
-	d.SharesSnapshot, d.CountsWrites, d.SelectReadOnlyDefault = false, false, ""
+	d.Settings = nil
+	d.Locks = nil
+	d.SelectHasEverWritten = ""
+	d.selectParticipant = ""
+	d.SharesSnapshot = false
+	d.CountsWrites = false
+	d.SelectReadOnlyDefault = ""
 	d.mayBeMock = true
 	return &d
 }

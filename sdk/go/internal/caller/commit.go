@@ -120,7 +120,9 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 
 	// With a chosen id, only the run distinguishes this Submit from another one with the same payloads.
 	if sum.Exposed || t.ChosenID && !t.submitted {
-		body.Run, body.Held, body.Report = r.Run, t.Hold, t.report()
+		body.Run = r.Run
+		body.Held = t.Hold
+		body.Report = t.report()
 	}
 	if t.submitted && t.Timeout > 0 {
 		body.Timeout = cluster.Seconds(t.Timeout)
@@ -143,7 +145,8 @@ func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *reque
 	if !ownCommitted {
 		// Leave our branches to the agents. The cluster waits for them only if they are not listed as the caller's own.
 		resp.Pending = append(resp.Pending, wire.Participants(body.OwnReceipts)...)
-		body.Receipts, body.OwnReceipts = slices.Concat(body.Receipts, body.OwnReceipts), nil
+		body.Receipts = slices.Concat(body.Receipts, body.OwnReceipts)
+		body.OwnReceipts = nil
 	}
 
 	// Repeating the Submit only waits for the branches. If that fails, the transaction is still committed, and the

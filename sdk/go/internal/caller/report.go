@@ -49,7 +49,8 @@ func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Ca
 
 // noteFailure records a run that was rolled back before its Submit.
 func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure string) {
-	t.unlogged, t.lastFailure = st, cluster.FailureReport{Failure: failure}
+	t.unlogged = st
+	t.lastFailure = cluster.FailureReport{Failure: failure}
 	if f := r.Failures.Failure(); f != nil {
 		t.lastFailure.Participant = f.Participant()
 	}
@@ -57,7 +58,8 @@ func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failur
 
 // noteCommitFailure records a run whose Submit or one-phase commit has failed.
 func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status, err error) {
-	t.unlogged, t.lastFailure = st, cluster.FailureReport{Failure: "CLUSTER_ERROR"}
+	t.unlogged = st
+	t.lastFailure = cluster.FailureReport{Failure: "CLUSTER_ERROR"}
 	if mayBeLogged := errors.Is(err, wire.ErrAborted) || errors.Is(err, wire.ErrUnknownOutcome) || errors.Is(err, wire.ErrAlreadyCommitted); mayBeLogged {
 		t.unlogged = nil
 	}
@@ -84,7 +86,8 @@ func (t *transaction) report() *cluster.Report {
 }
 
 func (t *transaction) reportWithCalls() *cluster.Report {
-	report, calls := t.report(), t.lastCalls.Calls()
+	report := t.report()
+	calls := t.lastCalls.Calls()
 	report.OmittedCalls = max(0, len(calls)-maxReportedCalls)
 
 	for _, call := range calls[report.OmittedCalls:] {

@@ -33,7 +33,8 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 			break
 		}
 
-		cause, causeReport = err.(*wire.Error), t.lastFailure
+		cause = err.(*wire.Error)
+		causeReport = t.lastFailure
 		if !t.mayRetry() {
 			return result, cause.Because(t.adviceToRetry(cause))
 		}

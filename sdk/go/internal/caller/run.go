@@ -65,7 +65,8 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		return result, retry, err
 	}
 
-	t.committed, t.unlogged = true, nil
+	t.committed = true
+	t.unlogged = nil
 	runCallbacks(r, true)
 	return result, false, nil
 }
@@ -112,7 +113,8 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 	if failure := r.Failures.Overriding(own); failure != nil {
 		retry = failure.Kind == wire.ErrConflict
 		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r) {
-			t.repeatedCalls, retry = t.repeatedCalls+1, true
+			t.repeatedCalls = t.repeatedCalls + 1
+			retry = true
 		}
 		return retry, (&wire.Error{ID: t.ID, Participant: failure.Participant(), Message: failure.Message, Kind: failure.Kind}).Because(failure.Cause).Because(own)
 	}

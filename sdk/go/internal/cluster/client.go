@@ -20,7 +20,11 @@ import (
 )
 
 // These timeouts are variables so that tests can raise them, to stay reliable on a busy machine.
-var StatusTimeout, TryTimeout, ReleaseWait = time.Second, 5 * time.Second, time.Second
+var (
+	StatusTimeout = time.Second
+	TryTimeout    = 5 * time.Second
+	ReleaseWait   = time.Second
+)
 
 // Config specifies how to reach the cluster. See concordat.Config for the fields.
 type Config struct {
@@ -53,7 +57,8 @@ func NewClient(config Config) (*Client, error) {
 		config.Nodes = strings.FieldsFunc(os.Getenv("CONCORDAT_HTTP_NODES"), func(c rune) bool { return c == ',' || c == ' ' })
 	}
 	if config.Credentials == "" {
-		config.Credentials, config.Token = os.Getenv("CONCORDAT_CREDENTIALS"), cmp.Or(config.Token, os.Getenv("CONCORDAT_TOKEN"))
+		config.Credentials = os.Getenv("CONCORDAT_CREDENTIALS")
+		config.Token = cmp.Or(config.Token, os.Getenv("CONCORDAT_TOKEN"))
 	}
 	config.CA = cmp.Or(config.CA, os.Getenv("CONCORDAT_CA"))
 	if len(config.Nodes) == 0 {

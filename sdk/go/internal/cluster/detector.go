@@ -53,7 +53,8 @@ func (c *Client) join(try *slowTry) {
 	defer d.mu.Unlock()
 
 	if d.unanswered == nil {
-		d.waiting, d.unanswered = map[*slowTry]struct{}{}, map[string]int{}
+		d.waiting = map[*slowTry]struct{}{}
+		d.unanswered = map[string]int{}
 		go func() {
 			for c.probeAll() {
 				time.Sleep(probeInterval)

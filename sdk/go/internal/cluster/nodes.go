@@ -79,9 +79,11 @@ func (c *Client) ask(s *search, failed string) {
 					s.err = a.err
 				}
 			case a.status.Ready && a.status.address != failed:
-				s.status, waiting = a.status, 0
+				s.status = a.status
+				waiting = 0
 			case s.status == nil || s.status.address == failed:
-				s.status, enough = a.status, time.After(100*time.Millisecond)
+				s.status = a.status
+				enough = time.After(100 * time.Millisecond)
 			}
 		}
 	}
@@ -90,7 +92,9 @@ func (c *Client) ask(s *search, failed string) {
 		s.err = nil
 	}
 	c.mu.Lock()
-	c.status, c.search, c.failed = s.status, nil, ""
+	c.status = s.status
+	c.search = nil
+	c.failed = ""
 	c.mu.Unlock()
 	close(s.done)
 }
@@ -105,9 +109,11 @@ func (c *Client) statusAt(address string) (*Status, *TryError) {
 	err := &TryError{status: http.StatusServiceUnavailable}
 	switch {
 	case st.Leader == "" && !st.Ready:
-		err.Message, err.Details.Reason = address+" knows no leader", "NO_LEADER"
+		err.Message = address + " knows no leader"
+		err.Details.Reason = "NO_LEADER"
 	case st.ClusterID == "": // the node has not applied its log yet, and our requests need the cluster id
-		err.Message, err.Details.Reason = address+" is still starting", "NOT_READY"
+		err.Message = address + " is still starting"
+		err.Details.Reason = "NOT_READY"
 	default:
 		return st, nil
 	}
@@ -122,7 +128,8 @@ func (c *Client) forget(st *Status, failed string) bool {
 	if c.status != st {
 		return false
 	}
-	c.status, c.failed = nil, failed
+	c.status = nil
+	c.failed = failed
 	return true
 }
 
@@ -139,7 +146,8 @@ func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 		}
 
 		c.mu.Lock()
-		blocked, answered := c.unanswered > 0, c.answered
+		blocked := c.unanswered > 0
+		answered := c.answered
 		c.mu.Unlock()
 		if blocked {
 			select {

@@ -94,7 +94,8 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 	for tries := 0; ; tries++ {
 		var resp Response
 		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: struct{}{}}, &resp)
-		found, seenUndecided := cmp.Or(resp.Transaction, &Response{}), tries > 0
+		found := cmp.Or(resp.Transaction, &Response{})
+		seenUndecided := tries > 0
 
 		switch {
 		case err.reason() == "MAY_HAVE_COMMITTED", err != nil && seenUndecided:

@@ -77,7 +77,8 @@ func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repea
 	}
 
 	if err == nil && resp.Outcome != "COMMIT" && resp.Outcome != "ABORT" {
-		err, submit.Unanswered = &TryError{Message: "the response has no outcome"}, true
+		err = &TryError{Message: "the response has no outcome"}
+		submit.Unanswered = true
 	}
 	return &resp, submit.Delivery, err
 }

@@ -76,9 +76,11 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	method, content := http.MethodGet, io.Reader(nil)
+	method := http.MethodGet
+	content := io.Reader(nil)
 	if body != nil {
-		method, content = http.MethodPost, bytes.NewReader(body)
+		method = http.MethodPost
+		content = bytes.NewReader(body)
 	}
 	req, err := http.NewRequestWithContext(ctx, method, url, content)
 	if err != nil {

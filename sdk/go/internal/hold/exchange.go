@@ -66,7 +66,8 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 					"or the load balancer must hash the header %s, or two services have the same name", misses, wire.RunName), nil)
 			}
 			if response.Value != lastMiss {
-				lastMiss, missesInARow = response.Value, 0
+				lastMiss = response.Value
+				missesInARow = 0
 			}
 			missesInARow++
 			if misses >= unpausedMisses { // add jitter, or callers in lockstep could keep missing at a round-robin balancer
@@ -111,7 +112,10 @@ func (e Exchange) tryUntilConnected(ctx context.Context, newConnection bool) (wi
 func (e Exchange) try(ctx context.Context, newConnection bool) (wire.Reply, wire.Response) {
 	from := e.From
 	run := from.Header
-	run.Timeout, run.Hold, run.Tickets, run.End = from.Remaining(), from.Holding, e.Tickets, e.end
+	run.Timeout = from.Remaining()
+	run.Hold = from.Holding
+	run.Tickets = e.Tickets
+	run.End = e.end
 	signed := from.Keys.Sign(e.Method, run)
 
 	headers := wire.WithoutRun(e.Header)

@@ -26,7 +26,8 @@ type heldCall struct {
 // setCalls replaces the calls, and updates the branch's fields that are derived from them.
 func (b *heldBranch) setCalls(calls []heldCall) {
 	b.calls = calls
-	b.Depth, b.HasEarlierCalls = len(calls), calls[0].ended
+	b.Depth = len(calls)
+	b.HasEarlierCalls = calls[0].ended
 	b.LostLocks = slices.ContainsFunc(calls, func(c heldCall) bool { return c.lostLocks })
 }
 
@@ -88,7 +89,10 @@ func (h *Hold) EndCall() error {
 		}
 
 		call := &b.calls[len(b.calls)-1]
-		call.ended, call.wrote, call.watched, call.lostLocks = true, b.Writes.Wrote, b.Watched, lostLocks
+		call.ended = true
+		call.wrote = b.Writes.Wrote
+		call.watched = b.Watched
+		call.lostLocks = lostLocks
 		b.setCalls(b.calls)
 	}
 	return nil
@@ -118,6 +122,7 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 func (b *heldBranch) joinCalls(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {
-		b.Writes.Wrote, b.Watched = b.Writes.Wrote || call.wrote, b.Watched || call.watched
+		b.Writes.Wrote = b.Writes.Wrote || call.wrote
+		b.Watched = b.Watched || call.watched
 	}
 }

@@ -77,7 +77,8 @@ type step struct {
 // workOf returns the work of these steps, in order.
 func workOf(steps []step) (all Work) {
 	for _, s := range steps {
-		all.Callbacks, all.Remotes = append(all.Callbacks, s.Callbacks...), append(all.Remotes, s.Remotes...)
+		all.Callbacks = append(all.Callbacks, s.Callbacks...)
+		all.Remotes = append(all.Remotes, s.Remotes...)
 	}
 	return all
 }

@@ -45,7 +45,8 @@ func (h *Hold) AddStep(work Work, remaining time.Duration) (_ wire.Tickets, with
 	ticket := h.holder.issue(h)
 	h.steps = append(h.steps, step{ticket.Step, work})
 	if h.timer == nil {
-		h.deadline, h.timer = time.Now().Add(remaining), time.AfterFunc(remaining, h.cancel)
+		h.deadline = time.Now().Add(remaining)
+		h.timer = time.AfterFunc(remaining, h.cancel)
 	}
 	return wire.Tickets{ticket}, func() { h.withdraw(ticket.Step) }
 }
@@ -64,7 +65,8 @@ func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work 
 	}
 
 	work = workOf(h.steps)
-	h.steps, h.branches = nil, nil
+	h.steps = nil
+	h.branches = nil
 	return branches, work, wire.Ticket{Name: h.holder.name, State: wire.Done}
 }
 

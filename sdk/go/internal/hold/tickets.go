@@ -49,7 +49,8 @@ func (r *Remotes) AddTickets(tickets wire.Tickets) *wire.Failure {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	r.known, r.returned = r.known.With(tickets...), r.returned.With(tickets...)
+	r.known = r.known.With(tickets...)
+	r.returned = r.returned.With(tickets...)
 	if len(r.known) > maxTickets {
 		return tooManyTickets()
 	}

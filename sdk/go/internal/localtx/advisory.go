@@ -12,7 +12,8 @@ type advisoryLocks struct {
 
 // keepLocks runs before every statement. It calls keep_locks if this statement or the previous one changes locks.
 func (s *Statement) keepLocks(from *Handle) error {
-	b, locks := s.branch, &s.branch.locks
+	b := s.branch
+	locks := &s.branch.locks
 	if s.traits.AdvisoryLock {
 		// Session locks are reentrant, so two connections that share the branch's session would not block each other.
 		if b.locker != nil && b.locker != from && !b.locker.released.Load() {
@@ -28,7 +29,8 @@ func (s *Statement) keepLocks(from *Handle) error {
 	}
 
 	kept, err := b.Ask(b.Dialect.Locks.Keep(), locks.kept)
-	locks.kept, locks.changed = kept, changes
+	locks.kept = kept
+	locks.changed = changes
 	return b.LoseAfter(err)
 }
 

@@ -16,8 +16,10 @@ func callSavepoint(depth int) string { return "SAVEPOINT concordat_call_" + strc
 // PassTo assigns a held branch to a request, and clears the previous request's state.
 func (b *Branch) PassTo(scope *Scope) {
 	b.Branch.PassTo(scope.Scope)
-	b.scope, b.callState = scope, callState{}
-	b.session.changedBy, b.session.unknownSetter = nil, nil
+	b.scope = scope
+	b.callState = callState{}
+	b.session.changedBy = nil
+	b.session.unknownSetter = nil
 }
 
 // CheckRestored fails the run if the next call would inherit an earlier call's session state.
@@ -79,7 +81,9 @@ func (b *Branch) RewindCalls(ctx context.Context, depth int, keepSavepoint bool)
 func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) error {
 	b.CloseRows()
 	b.PassTo(b.scope)
-	b.savepoint, b.deferred, b.shared = absent, nil, sharedReads{}
+	b.savepoint = absent
+	b.deferred = nil
+	b.shared = sharedReads{}
 	b.history = max(b.history, mayHaveWritten) // the database still counts a hidden write after its rollback
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false

@@ -149,7 +149,8 @@ func (b *Branch) readsBesideInSavepoint() bool { return b.Dialect.SetReadOnly !=
 
 // beginBeside returns the SQL that lets a statement read while writer stays the current transaction.
 func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
-	b, tx := s.branch, s.tx
+	b := s.branch
+	tx := s.tx
 	switch {
 	case !s.canRunBeside():
 		return nil, b.scope.Failures.Fail(Overlap("one has written and is still open, and another wants to write"))
@@ -186,7 +187,8 @@ func hiddenWrite() *wire.Failure {
 
 // endBeside returns the connection to the writer. An error marks the branch as lost.
 func (s *Statement) endBeside() {
-	b, tx := s.branch, s.tx
+	b := s.branch
+	tx := s.tx
 	if !b.readsBesideInSavepoint() {
 		if wrote, err := b.HasWritten(&tx.Writes); err == nil && wrote {
 			_ = b.scope.Failures.Fail(hiddenWrite())

@@ -11,7 +11,8 @@ import (
 )
 
 func newScope() *Scope {
-	ctx, failures := context.Background(), wire.NewFailures()
+	ctx := context.Background()
+	failures := wire.NewFailures()
 	return &Scope{Scope: &branch.Scope{Ctx: ctx, LockTimeout: time.Hour, Failures: failures}, Turns: NewTurns(ctx, "id", failures)}
 }
 

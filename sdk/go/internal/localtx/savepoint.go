@@ -235,7 +235,8 @@ func (b *Branch) releaseTxSavepoint() (statements []string) {
 	}
 	statements = slices.Concat(statements, b.closeSharedReads(), b.deferred)
 
-	b.savepoint, b.deferred = absent, nil
+	b.savepoint = absent
+	b.deferred = nil
 	return statements
 }
 

@@ -58,7 +58,8 @@ func (b *Branch) attach(ctx context.Context, h *Handle) error {
 	if h.attached {
 		return nil
 	}
-	h.attached, h.changes = true, b.session.changes
+	h.attached = true
+	h.changes = b.session.changes
 	return b.CheckTenant(h.routing(ctx))
 }
 
@@ -75,7 +76,8 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failu
 
 	if traits.Session {
 		s.changes++
-		s.changedBy, h.changes = h, s.changes
+		s.changedBy = h
+		h.changes = s.changes
 		h.changedSession.Store(true)
 	}
 	if traits.UnknownSetting {

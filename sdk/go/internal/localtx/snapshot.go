@@ -9,13 +9,16 @@ import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
 // checkSnapshot fails the run if a transaction would reuse an earlier snapshot without having opted in.
 func (s *Statement) checkSnapshot() error {
-	b, tx, traits := s.branch, s.tx, s.traits
+	b := s.branch
+	tx := s.tx
+	traits := s.traits
 	if !b.Dialect.SharesSnapshot || !traits.Read && !traits.Write {
 		return nil
 	}
 
 	if b.firstReader == nil {
-		plainRead, call := !traits.Write, !traits.Read && !traits.DML
+		plainRead := !traits.Write
+		call := !traits.Read && !traits.DML
 		if plainRead || call {
 			b.firstReader = tx
 		}

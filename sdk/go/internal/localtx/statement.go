@@ -95,9 +95,12 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	if s.tx == nil {
 		s.tx = &Tx{scope: scope, branch: b, implicit: true}
 	}
-	s.branch, s.Conn, s.traits = b, b.Conn, sqltext.Analyze(b.Dialect.Syntax, batch...)
+	s.branch = b
+	s.Conn = b.Conn
+	s.traits = sqltext.Analyze(b.Dialect.Syntax, batch...)
 	if len(batch) == 1 && batch[0].Text == Raw[0].Text {
-		s.traits.Session, s.traits.UnknownSessionSetting = true, true
+		s.traits.Session = true
+		s.traits.UnknownSessionSetting = true
 		s.traits.UnknownSetting = b.Dialect.RollbackUndoesSettings && !s.tx.implicit // SET LOCAL needs a transaction
 	}
 
@@ -158,7 +161,8 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 // enter applies the savepoints and settings of the statement's transaction. If writer is not nil, the statement runs
 // inside that transaction's savepoint instead.
 func (s *Statement) enter(writer *Tx) (err error) {
-	b, tx := s.branch, s.tx
+	b := s.branch
+	tx := s.tx
 
 	var statements []string
 	switch {
@@ -181,7 +185,9 @@ func (s *Statement) enter(writer *Tx) (err error) {
 
 // record notes what the statement is about to do.
 func (s *Statement) record() error {
-	b, tx, traits := s.branch, s.tx, s.traits
+	b := s.branch
+	tx := s.tx
+	traits := s.traits
 
 	s.ownWait = traits.OwnWait || b.ownWait
 	if traits.Session || len(traits.LocalSettings) > 0 {
@@ -200,7 +206,9 @@ func (s *Statement) record() error {
 				return err
 			}
 		}
-		tx.Wrote, b.Writes.Wrote, b.SentWrite = true, true, true
+		tx.Wrote = true
+		b.Writes.Wrote = true
+		b.SentWrite = true
 		b.scope.WriteStatements.Add(1)
 		tx.countWriter()
 		return nil
@@ -263,7 +271,8 @@ func (b *Branch) CompleteStatement() {
 		if s.unseen.Load() {
 			b.unseen = append(b.unseen, s)
 		}
-		tx.Wrote, b.statementFailed = !s.beside, true
+		tx.Wrote = !s.beside
+		b.statementFailed = true
 		b.history = max(b.history, mayHaveWritten)
 		s.assessError()
 	default:

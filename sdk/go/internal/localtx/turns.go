@@ -141,7 +141,8 @@ func (t *Turns) AwaitStatements() {
 // afterwards.
 func (t *Turns) End() {
 	t.mu.Lock()
-	t.ending, t.ended = true, true
+	t.ending = true
+	t.ended = true
 	t.mu.Unlock()
 
 	t.turn <- struct{}{}

@@ -61,7 +61,9 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
-	bs.usedPool, options.Independent, options.Declared = true, bs.independent, bs.isolation
+	bs.usedPool = true
+	options.Independent = bs.independent
+	options.Declared = bs.isolation
 	bs.usedSeveral = len(bs.list) > 0
 	bs.mu.Unlock()
 
@@ -223,7 +225,8 @@ func (bs *Branches) rollback() {
 
 func (bs *Branches) leaveHold() {
 	bs.hold.Leave()
-	bs.hold, bs.list = nil, nil
+	bs.hold = nil
+	bs.list = nil
 }
 
 // toWatch selects the branch to poll for the outcome. It prefers a branch that wrote, because a read-only branch may be

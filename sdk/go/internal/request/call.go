@@ -195,7 +195,8 @@ type callResult struct {
 
 // readResponse returns what a response adds to the run, or the failure that it causes.
 func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callResult, *wire.Failure) {
-	status, unsigned := reply.Status, response.Value == ""
+	status := reply.Status
+	unsigned := response.Value == ""
 	verb, _, _ := strings.Cut(response.Value, " ")
 	if response.Unavailable {
 		cs.sender.Failures.MarkUnavailable()

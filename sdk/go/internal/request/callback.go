@@ -43,11 +43,13 @@ func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	callbacks, es.inherited = es.inherited, nil
+	callbacks = es.inherited
+	es.inherited = nil
 	for _, e := range es.list {
 		if e.awaitsOutcome() {
 			taken := *e
-			callbacks, e.callback = append(callbacks, taken.runIfItFits), nil
+			callbacks = append(callbacks, taken.runIfItFits)
+			e.callback = nil
 		}
 	}
 	return callbacks

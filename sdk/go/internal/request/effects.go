@@ -144,7 +144,8 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 			continue
 		}
 
-		hadWork, e.hasBranches = true, len(e.result.tickets) > 0
+		hadWork = true
+		e.hasBranches = len(e.result.tickets) > 0
 		es.sum.Receipts = slices.DeleteFunc(slices.Clone(es.sum.Receipts), func(receipt string) bool { return slices.Contains(e.result.receipts, receipt) })
 		if e.hasBranches { // held work cannot be discarded, since other calls may already depend on it
 			es.failures.ForbidSuccess(wire.RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
@@ -170,7 +171,8 @@ func (es *Effects) setUndelivered(headers []string, cause error) {
 func (es *Effects) forgetCalls() {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	es.list, es.sum.Receipts = nil, nil
+	es.list = nil
+	es.sum.Receipts = nil
 }
 
 func (es *Effects) any(matches func(*effect) bool) bool {

@@ -46,7 +46,9 @@ func (r *Request) check() error {
 	unnoticed := r.Effects.unnoticedCall()
 
 	var f *wire.Failure
-	switch earlier, veto := r.Failures.Failure(), r.Failures.Veto(); {
+	earlier := r.Failures.Failure()
+	veto := r.Failures.Veto()
+	switch {
 	case earlier != nil:
 		return earlier
 	case r.Remaining() <= 0:

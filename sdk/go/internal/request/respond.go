@@ -150,7 +150,9 @@ func (in *Incoming) failedResponse(f *wire.Failure) string {
 
 func (in *Incoming) sign(response wire.Response) string {
 	r := in.request
-	response.Reads, response.Unavailable = r.Calls.ProtectedReads(), r.Failures.Unavailable()
-	response.Service, response.Leaf = in.service, len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()
+	response.Reads = r.Calls.ProtectedReads()
+	response.Unavailable = r.Failures.Unavailable()
+	response.Service = in.service
+	response.Leaf = len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()
 	return r.config.Incoming.SignResponse(response.String())
 }

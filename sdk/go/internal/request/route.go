@@ -127,7 +127,8 @@ func (s *router) route(method, escapedPath string, inTransaction bool) *routeEnt
 		return s.fallback
 	}
 
-	asSent, asDecoded := s.match(method, escapedPath), s.match(method, (&url.URL{Path: decoded}).EscapedPath())
+	asSent := s.match(method, escapedPath)
+	asDecoded := s.match(method, (&url.URL{Path: decoded}).EscapedPath())
 	switch {
 	case inTransaction && asSent.Route != asDecoded.Route:
 		return ambiguousPath

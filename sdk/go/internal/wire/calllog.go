@@ -37,7 +37,9 @@ func (l *CallLog) Begin(host string) (end func(status int, response Response)) {
 		defer l.mu.Unlock()
 
 		call := &l.calls[i]
-		call.Status, call.response, call.ended = status, response, time.Now()
+		call.Status = status
+		call.response = response
+		call.ended = time.Now()
 	}
 }
 

@@ -69,7 +69,8 @@ func RollbackOnly(message string, cause error) *Failure {
 func Conflict(kind string, cause error) *Failure {
 	message, known := conflictMessages[kind]
 	if !known {
-		kind, message = "", "the transaction had a conflict"
+		kind = ""
+		message = "the transaction had a conflict"
 	}
 	return &Failure{Kind: ErrConflict, Conflict: kind, Message: message, Cause: cause}
 }

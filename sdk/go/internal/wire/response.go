@@ -95,7 +95,8 @@ func ParseResponse(text string) Response {
 		r.Participant = name
 	}
 	if name := strings.Join(parameters["service"], ","); ValidServiceName(name) {
-		r.Service, r.Leaf = name, parameters["leaf"] != nil
+		r.Service = name
+		r.Leaf = parameters["leaf"] != nil
 	}
 	r.Reason = Printable(reasonDecoder.Replace(strings.Join(parameters["reason"], " ")))
 
@@ -103,7 +104,8 @@ func ParseResponse(text string) Response {
 	reads, readsOK := parameters.list("read")
 	r.Malformed = !ticketsOK || !readsOK || slices.ContainsFunc(reads, func(name string) bool { return !ValidParticipant(name) })
 	if !r.Malformed {
-		r.Tickets, r.Reads = tickets, reads
+		r.Tickets = tickets
+		r.Reads = reads
 	}
 	return r
 }

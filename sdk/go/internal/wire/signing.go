@@ -146,7 +146,8 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 	}
 
 	// Anyone who has seen a header can replay it, so it is valid only for about as long as its run can last.
-	validFrom, validUntil := run.Expires.Add(-MaxTimeout-clockSkew), run.Expires.Add(clockSkew)
+	validFrom := run.Expires.Add(-MaxTimeout - clockSkew)
+	validUntil := run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {
 		return Run{}, Signed{}, fmt.Errorf("the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and service differ by less than %v", clockSkew)
 	}
@@ -159,7 +160,8 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 type parameters map[string][]string
 
 func split(text string) (value string, _ parameters) {
-	parts, p := strings.Split(text, ";"), parameters{}
+	parts := strings.Split(text, ";")
+	p := parameters{}
 	for _, part := range parts[1:] {
 		name, value, _ := strings.Cut(part, "=")
 		p[name] = append(p[name], value)
@@ -196,7 +198,9 @@ func parse(text string) (run Run, ok bool) {
 	run.Serializable = parameters["serializable"] != nil
 
 	tickets, ticketsOK := parameters.tickets()
-	run.Hold, run.Tickets, run.End = parameters["hold"] != nil, tickets, strings.Join(parameters["end"], ",")
+	run.Hold = parameters["hold"] != nil
+	run.Tickets = tickets
+	run.End = strings.Join(parameters["end"], ",")
 	endOK := parameters["end"] == nil || run.End == Prepare || run.End == Drop
 	return run, ok && ticketsOK && endOK
 }

@@ -50,7 +50,8 @@ func forHandler(ctx context.Context, req *http.Request) *http.Request {
 func serveWith(next http.Handler, w http.ResponseWriter, req, inner *http.Request) {
 	defer func() {
 		if inner.Pattern != req.Pattern || inner.MultipartForm != req.MultipartForm {
-			req.Pattern, req.MultipartForm = inner.Pattern, inner.MultipartForm
+			req.Pattern = inner.Pattern
+			req.MultipartForm = inner.MultipartForm
 		}
 	}()
 	next.ServeHTTP(w, inner)

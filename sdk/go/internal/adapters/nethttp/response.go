@@ -56,10 +56,12 @@ func (b *bufferedResponse) WriteHeader(status int) {
 		b.status = status
 		b.ResponseWriter.WriteHeader(status)
 	case b.state == implicit: // the framework is rendering the handler's error
-		b.status, b.header = status, b.Header().Clone()
+		b.status = status
+		b.header = b.Header().Clone()
 		b.send(b.incoming.Withdraw(status))
 	default:
-		b.status, b.header = status, b.Header().Clone()
+		b.status = status
+		b.header = b.Header().Clone()
 		// Routers send these redirects before running any middleware, so a missing adapter proves nothing.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
@@ -168,7 +170,8 @@ func insideEcho(w http.ResponseWriter) bool {
 
 // send writes the buffered response, or the answer's error if there is one.
 func (b *bufferedResponse) send(answer request.Answer) {
-	b.state, b.err = passing, answer.Err
+	b.state = passing
+	b.err = answer.Err
 	if b.cancelLog != nil {
 		b.cancelLog()
 	}
@@ -210,7 +213,8 @@ func (b *bufferedResponse) close() {
 	if b.state != buffering {
 		return
 	}
-	b.state, b.status = passing, 0
+	b.state = passing
+	b.status = 0
 
 	// The response to a panic could have status 200, and the value "none" would then tell the caller that all is well.
 	// Omit the header instead, so that an error status means a failed call and any other status fails the run.

@@ -91,7 +91,8 @@ func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
 	req := c.req
 	if try.Header != nil {
 		req = req.WithContext(ctx)
-		req.Header, req.Close = try.Header, req.Close || try.NewConnection
+		req.Header = try.Header
+		req.Close = req.Close || try.NewConnection
 		if req.Body, c.err = c.body(ctx, try.KeepBody); c.err != nil {
 			return reply(req, nil, c.err)
 		}
@@ -109,7 +110,8 @@ func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
 
 // body returns the body for the next try.
 func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
-	original, first := c.req.Body, !c.usedBody
+	original := c.req.Body
+	first := !c.usedBody
 	c.usedBody = true
 
 	switch {
@@ -139,7 +141,9 @@ func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context
 	if first.URL == nil { // the base transport will reject the request
 		return nil
 	}
-	target, host := *first.URL, first.Host // copied, because the application may reuse its request
+	// Copy these, because the application may reuse its request.
+	target := *first.URL
+	host := first.Host
 
 	return func(ctx context.Context, try wire.Try) wire.Reply {
 		req := &http.Request{

@@ -76,7 +76,8 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 // source describes the connection to a request.
 func (c *conn) source(r *request.Request) localtx.Source {
 	if c.request != r {
-		c.request, c.handle = r, &localtx.Handle{}
+		c.request = r
+		c.handle = &localtx.Handle{}
 	}
 	return localtx.Source{Pool: &c.pool, Handle: c.handle, Tx: c.savepoint}
 }
@@ -134,15 +135,18 @@ func (c *conn) Close() error {
 func (c *conn) putBack(discard bool) {
 	c.loans++
 	c.giveBack(discard)
-	c.usedOutside, c.markedOutside = false, false
+	c.usedOutside = false
+	c.markedOutside = false
 
 	if c.savepoint != nil {
 		_ = c.request.Failures.Fail(wire.RollbackOnly("a connection went back to the pool after BEGIN, without COMMIT or ROLLBACK; use BeginTx", nil))
-		c.savepoint, c.byText = nil, false
+		c.savepoint = nil
+		c.byText = false
 	}
 	if c.request != nil {
 		c.handle.Release()
-		c.request, c.handle = nil, nil
+		c.request = nil
+		c.handle = nil
 	}
 }
 
@@ -200,8 +204,11 @@ func (c *conn) Commit() error   { return c.end(true) }
 func (c *conn) Rollback() error { return c.end(false) }
 
 func (c *conn) end(commit bool) error {
-	tx, savepoint := c.tx, c.savepoint
-	c.tx, c.savepoint, c.byText = nil, nil, false
+	tx := c.tx
+	savepoint := c.savepoint
+	c.tx = nil
+	c.savepoint = nil
+	c.byText = false
 	switch {
 	case savepoint != nil:
 		return savepoint.End(commit)

@@ -26,7 +26,8 @@ func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	request.HasWrapped.Store(true)
 
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
-	c.pool.Key, c.pool.Connect = db, c.connectBranch
+	c.pool.Key = db
+	c.pool.Connect = c.connectBranch
 	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }
 	c.pool.Open = func() int { return db.Stats().OpenConnections }
 	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))

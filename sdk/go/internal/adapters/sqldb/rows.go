@@ -71,7 +71,9 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 func (r *rows) finish(err error, seen bool) {
 	if closeErr := r.live.Close(); err == nil {
 		// If a cancelled context already closed the rows, Close returns nil, so check Err too.
-		r.err, err, seen = closeErr, cmp.Or(closeErr, r.live.Err()), false
+		r.err = closeErr
+		err = cmp.Or(closeErr, r.live.Err())
+		seen = false
 	}
 	r.live = nil
 	if r.statement != nil {

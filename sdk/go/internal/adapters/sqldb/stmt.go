@@ -85,7 +85,10 @@ func (s *stmt) bind(ctx context.Context, on *session, t target, inRun *localtx.S
 	} else if bound, err = t.PrepareContext(ctx, s.text); err != nil {
 		return nil, err
 	}
-	s.bound, s.session, s.target, s.inRun = bound, on, t, inRun
+	s.bound = bound
+	s.session = on
+	s.target = t
+	s.inRun = inRun
 	on.stmts.Store(bound, nil)
 	return bound, nil
 }

@@ -17,14 +17,16 @@ type Control struct {
 // lexical rules. Any variant that it misses is later flagged as Traits.Control and rejected.
 func ParseControl(text string) (c Control, ok bool) {
 	// Check the first token before tokenizing the rest, because most statements are something else.
-	s, verb := scanner{rest: text}, token{}
+	s := scanner{rest: text}
+	verb := token{}
 	for verb.kind == none && s.rest != "" {
 		verb = postgres{}.next(&s)
 	}
 	if !verb.is("begin", "start", "commit", "end", "rollback", "abort") {
 		return Control{}, false
 	}
-	c.Begin, c.Commit = verb.is("begin", "start"), verb.is("commit", "end")
+	c.Begin = verb.is("begin", "start")
+	c.Commit = verb.is("commit", "end")
 
 	rest := tokenize(s.rest, postgres{})
 	if rest.at(0).is("work", "transaction") {

@@ -11,7 +11,8 @@ import (
 func (a *analysis) set(ts tokens) {
 	local := false
 	if hasScope := ts.at(0).is("local", "session") && !ts.at(1).is("authorization", "."); hasScope {
-		local, ts = ts[0].is("local"), ts[1:]
+		local = ts[0].is("local")
+		ts = ts[1:]
 	}
 
 	name := ts.at(0).name()
@@ -56,7 +57,8 @@ func (a *analysis) isolation(ts tokens) {
 func (a *analysis) setConfig(arguments []tokens) {
 	var name, isLocal string
 	if len(arguments) == 3 {
-		name, isLocal = a.constant(arguments[0]), a.constant(arguments[2])
+		name = a.constant(arguments[0])
+		isLocal = a.constant(arguments[2])
 	}
 
 	switch isLocal {
@@ -65,7 +67,8 @@ func (a *analysis) setConfig(arguments []tokens) {
 	case "false", "f", "off", "no", "n", "0":
 		a.setting(name, false)
 	default:
-		a.Session, a.UnknownSetting = true, true
+		a.Session = true
+		a.UnknownSetting = true
 	}
 }
 

@@ -126,7 +126,8 @@ func (a *analysis) command(ts tokens) {
 	case verb.is("select", "with", "values", "table", "show"):
 		a.Read = true
 	case dml:
-		a.Write, a.DML = true, true
+		a.Write = true
+		a.DML = true
 	case verb.is("savepoint"):
 		a.savepoint(Set, ts)
 	case verb.is("release"):
@@ -159,7 +160,8 @@ func (a *analysis) clauses(ts tokens) {
 		case t.is("update", "share") && before.is("for", "key", "in"):
 			a.Write = true
 		case t.is("insert", "update", "delete"), t.is("merge") && after.is("into"):
-			a.Write, a.ContainsDML = true, true
+			a.Write = true
+			a.ContainsDML = true
 		case t.is("nowait"):
 			a.OwnWait = true
 		default:

@@ -155,7 +155,8 @@ func inWord(c byte) bool {
 
 // statements splits at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
 func (ts tokens) statements() (result []tokens) {
-	start, depth := 0, 0
+	start := 0
+	depth := 0
 	for i, t := range ts {
 		switch {
 		case t.is("begin") && ts.at(i+1).is("atomic") && ts.at(start).is("create"), depth > 0 && t.is("case"):
@@ -175,7 +176,8 @@ func (ts tokens) statements() (result []tokens) {
 
 // arguments splits a function call's arguments. ts must start after the opening parenthesis.
 func (ts tokens) arguments() (result []tokens) {
-	start, depth := 0, 0
+	start := 0
+	depth := 0
 	for i, t := range ts {
 		switch {
 		case t.is("(", "["):
