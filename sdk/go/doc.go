@@ -22,7 +22,7 @@
 // through CONCORDAT_SIGNING_KEYS, and joins only transactions signed with that key. It needs no extra port, certificate
 // or registration, and never contacts the cluster.
 //
-//	db.SetMaxIdleConns(16) // set limits first: those of the wrapped pool do not reach the connections
+//	db.SetMaxIdleConns(16) // set limits before wrapping, so that they apply to the real connections
 //	db = concordat.WrapDB(db)
 //	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Routes: map[string]concordat.Route{
 //		"POST /take/{item}": {Incoming: concordat.Require},
