@@ -22,10 +22,10 @@ type librarySource struct {
 
 var librarySources = map[string]librarySource{
 	"go": {
-		inPage:    `(go mod edit -replace .*\n)?go mod edit -require`,
-		fromClone: `go mod edit -replace github.com/concordat-tx/concordat/sdk/go="$CLONE/sdk/go" -require`,
+		inPage:    `(go mod edit -replace .*\ngo mod edit -require|go get) github.com/concordat-tx`,
+		fromClone: `go mod edit -replace github.com/concordat-tx/concordat/sdk/go="$CLONE/sdk/go" -require github.com/concordat-tx`,
 		fromRelease: `tar -xzf "$RELEASE"/concordat-go-*.tar.gz
-			go mod edit -replace github.com/concordat-tx/concordat/sdk/go=./concordat-go -require`,
+			go mod edit -replace github.com/concordat-tx/concordat/sdk/go=./concordat-go -require github.com/concordat-tx`,
 	},
 	"java": {
 		inPage:    `(\(cd "\$CLONE.*\n)?mkdir -p src/main/java`,
