@@ -21,6 +21,7 @@ import (
 	"testing"
 	"time"
 
+	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"

@@ -9,7 +9,7 @@ document.addEventListener("beforeinput", (event) => {
 
   // The cause comes before the advice, which several errors may share.
   matches.sort((a, b) => pasted.indexOf(a[0]) - pasted.indexOf(b[0]) || b.join().length - a.join().length);
-  const firstWords = matches[0].join(" ").match(/[\w']+/g).slice(0, 16);
+  const firstWords = matches[0].join(" ").split(" ").slice(0, 16);
 
   event.preventDefault();
   const input = event.composedPath()[0];

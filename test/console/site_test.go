@@ -66,7 +66,8 @@ func TestSiteSearchForPastedErrors(t *testing.T) {
 	for anchor, message := range map[string]string{
 		"service-busy": "concordat: conflict: transaction n4h6hyuzgn5kagcqefn2: the service is busy: it is stopping, " +
 			"or has no free thread for this transaction (POST http://payments:8080)",
-		"call-still-in-progress": "concordat: rollback-only: transaction k3x9: the service cannot commit: a call is still in progress",
+		"call-still-in-progress": "concordat: rollback-only: transaction k3x9: the service cannot commit: a call is still in progress: " +
+			"wait for all calls before you return",
 		"missing-receipt": "ConcordatException$MissingReceipt: transaction llhafb2p3ugqempozdnu: the response has no valid Concordat-Receipts, " +
 			"so its work may have been committed alone (POST http://seats/book: 200). Add Concordat to that service, let a cache in front of it " +
 			"pass requests with the header Concordat-Transaction, or wrap the call in Concordat.outside if its work may commit alone " +
@@ -83,6 +84,7 @@ func TestSiteSearchForPastedErrors(t *testing.T) {
 		"unsupported-framework": "java.lang.IllegalStateException: a suspend function cannot be a @ConcordatTransaction, because a transaction " +
 			"is bound to its thread. Make com.acme.Checkout.pay an ordinary function, and do its work on that thread",
 	} {
+		t.Log(anchor)
 		if first := p.search(message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
 			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
 		}
