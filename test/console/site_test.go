@@ -84,7 +84,6 @@ func TestSiteSearchForPastedErrors(t *testing.T) {
 		"unsupported-framework": "java.lang.IllegalStateException: a suspend function cannot be a @ConcordatTransaction, because a transaction " +
 			"is bound to its thread. Make com.acme.Checkout.pay an ordinary function, and do its work on that thread",
 	} {
-		t.Log(anchor)
 		if first := p.search(message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
 			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
 		}
