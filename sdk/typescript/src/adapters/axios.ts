@@ -1,3 +1,10 @@
+// Propagates the active transaction through axios.
+//
+// One call by the application may take several HTTP requests: the library follows redirects itself, and may have to
+// resend a request until it reaches the right replica. An interceptor therefore replaces axios's transport (which axios
+// calls its "adapter") with one that hands the call to `makeCall`. The application's other interceptors see only the
+// final response.
+
 import { PassThrough, Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { urlToHttpOptions } from "node:url";
@@ -80,6 +87,7 @@ function settle({ response, error }: Result): AxiosResponse {
 /** The same default as axios. */
 const MAX_REDIRECTS = 21;
 
+/** Describes an axios request in the form that `makeCall` needs. hold/call.ts documents the members. */
 function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): OutgoingCall<Result> {
   const { maxRedirects = MAX_REDIRECTS, data } = config;
   const headers = config.headers.concat(data?.getHeaders?.()); // the form-data package supplies its boundary this way

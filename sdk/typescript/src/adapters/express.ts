@@ -1,3 +1,9 @@
+// The Express adapter. http.ts does most of the work, and this file adds two things that need Express internals.
+//
+// First, it detects exceptions in handlers, so that a failed handler's writes never commit. Second, it supports holds,
+// in which the service keeps its database transaction open between calls. The caller ends a hold with an OPTIONS
+// request, which must reach the library before any CORS or authentication middleware can respond.
+
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { Service, type ServiceOptions } from "../adapter.js";
 import { incomingOf, intercept, serve } from "./http.js";

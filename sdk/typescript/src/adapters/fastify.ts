@@ -1,3 +1,8 @@
+// The Fastify adapter, which calls http.ts from Fastify's request hooks.
+//
+// A service with a `serviceName` can keep its database transaction open between calls, which is called a hold. The
+// caller ends a hold with an OPTIONS request, and the plugin handles that request before Fastify sees it.
+
 import type { FastifyInstance, FastifyPluginAsync } from "fastify";
 import { Service, type ServiceOptions, waitForCallbacks } from "../adapter.js";
 import { incomingOf, intercept, serve } from "./http.js";

@@ -1,3 +1,7 @@
+// Propagates the active transaction through `fetch`. The request gets a signed header that identifies the transaction,
+// and the response carries receipts, which prove that the service has prepared its writes. `makeCall` implements that
+// protocol; this file only translates between its interfaces and the Fetch API.
+
 import { AsyncLocalStorage } from "node:async_hooks";
 import { hasSubscribers } from "node:diagnostics_channel";
 import {

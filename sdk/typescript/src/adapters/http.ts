@@ -1,5 +1,9 @@
 // Serves transactional requests on top of node:http, which Express, Fastify and Koa all use. Like concordat/adapter,
 // this API is unstable and may change in a minor release.
+//
+// A service must prepare its database work before it responds, because the proof (the receipts) travels in a response
+// header. `serve` therefore runs the handler in the caller's transaction and buffers its response. If the caller asked
+// for a hold, the work stays open for further calls to the same replica, until an OPTIONS request ends it.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
@@ -77,7 +81,9 @@ export async function serve(
 }
 
 /**
- * Responds to a request that ends a hold or belongs to another replica, and returns undefined for any other request.
+ * Responds to two kinds of request that need no handler: the OPTIONS request that ends a hold, and a call whose hold is
+ * open in another replica. Returns undefined for any other request.
+ *
  * Call this before all other middleware. `serve` handles these requests too, but CORS or authentication middleware in
  * front of it would respond first.
  */

@@ -1,3 +1,7 @@
+// The Knex adapter. Knex manages connections in its own pool, so the adapter overrides the methods that acquire and
+// release them. During a Concordat transaction, all of a request's queries then share one connection. The adapter also
+// observes ordinary Knex transactions, so that `afterCommit` works in those too.
+
 import type { Knex } from "knex";
 import { OrdinaryTransaction, trackCallbacks } from "../request/callback.js";
 import { current } from "../request/context.js";
@@ -65,7 +69,10 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   return knex;
 }
 
-/** Outside a run, defers callbacks registered inside `knex.transaction()` until that transaction ends. */
+/**
+ * Makes `afterCommit` and `afterRollback` wait for the enclosing `knex.transaction()` when no Concordat transaction is
+ * active.
+ */
 function followTransactions(client: Knex.Client, { areSavepoints = false } = {}): void {
   const begin = client.transaction;
 

@@ -6,8 +6,10 @@ type Middleware = (ctx: { req: IncomingMessage; res: ServerResponse }, next: () 
 
 /**
  * Installs Koa middleware that lets the configured routes join their callers' transactions. Call this before adding
- * your routes. Requests that end a hold are handled ahead of all other middleware, including any that was added
- * earlier. See `serve` in `concordat/http` for how requests are handled.
+ * your routes. See `serve` in `concordat/http` for how requests are handled.
+ *
+ * If the service keeps a database transaction open between calls (a hold), the caller ends it with an OPTIONS request.
+ * That request is handled ahead of all other middleware, including any that was added earlier.
  *
  * @throws {TypeError | RangeError} if an option or key is invalid
  */

@@ -1,4 +1,5 @@
-// NestJS catches a handler's exception itself, so neither Express nor Fastify sees it.
+// Tells the library when a NestJS handler throws, so that the handler's writes are rolled back. NestJS catches
+// exceptions itself, so the error hooks of the Express and Fastify adapters never see them.
 
 import type { IncomingMessage } from "node:http";
 import { incomingOf } from "./http.js";

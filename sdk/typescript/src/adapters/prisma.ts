@@ -1,3 +1,5 @@
+// The Prisma adapter. It wraps the `pg` pool underneath Prisma, and keeps the queries of different requests apart.
+//
 // Prisma batches some operations issued in the same tick, and sends the batch in the async context of the first one.
 // One request could therefore read or write in another request's transaction. No public extension point controls this,
 // so this file uses Prisma 7 internals to give each request its own batches.

@@ -1,3 +1,7 @@
+// The TypeORM adapter. It wraps the driver's pool, so that TypeORM's transactions become savepoints in the distributed
+// transaction. A TypeORM commit is then no longer final, so the adapter also postpones commit events until the global
+// commit, and keeps uncommitted rows out of the query cache.
+
 import type { DataSource, EntityManager, QueryRunner } from "typeorm";
 import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
 import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
@@ -56,7 +60,10 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
   return dataSource;
 }
 
-/** Outside a run, defers callbacks registered inside `manager.transaction()` until that transaction ends. */
+/**
+ * Makes `afterCommit` and `afterRollback` wait for the enclosing `manager.transaction()` when no Concordat transaction
+ * is active.
+ */
 function followTransactions(manager: EntityManager): EntityManager {
   const begin = manager.transaction.bind(manager) as (...args: unknown[]) => Promise<never>;
   manager.transaction = (...args: unknown[]) =>

@@ -1,3 +1,6 @@
+// Records which objects the adapters have patched, so that nothing is patched twice. The records are shared by all
+// copies of the library in the process.
+
 import { processWide } from "../support/globals.js";
 
 /** The pools, clients and drivers that have already been wrapped. */

@@ -15,6 +15,9 @@
 // 4. The connection returns to the pool. Once the cluster has decided, the database's agent sends COMMIT PREPARED or
 //    ROLLBACK PREPARED. A caller does this itself for its own branches.
 //
+// A "held" branch postpones step 3: it stays open for further calls to the same service, and each call runs in its own
+// savepoint.
+//
 // If the handler fails, the branch is rolled back at step 3, and is "ended". A branch that only read normally ends
 // there too, without a receipt.
 //
@@ -52,6 +55,7 @@ export class Branch implements BranchState {
   connection?: EventEmitter;
   state: "new" | "running" | "prepared" | "ended" = "new";
   receipt = "";
+  /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   qualifier = "";
   /** The Unix time in milliseconds until which the service polls for the outcome, or 0. Set before the prepare. */
   watchedUntil = 0;
@@ -65,7 +69,7 @@ export class Branch implements BranchState {
   lost?: Error;
   /** Whether the request's failure occurred in this database. */
   causedFailure = false;
-  /** Whether the request that began the branch was declared independent. */
+  /** Whether the application declared that this work shares no rows with the run's other branches in the database. */
   independent = false;
   /** The branch's isolation level. Undefined if it uses the session's default and that has not been queried yet. */
   knownIsolation?: IsolationLevel;
@@ -168,10 +172,12 @@ export class Branch implements BranchState {
   }
 
   /**
-   * Decides whether a successful branch's connection may be reused. If the application released its connections, it
-   * left the session as it intended. But it can no longer reset a session that it changed through a connection that it
-   * still holds (`hasChangedState`). In a hold, a changed session is never reused, because the reset may have been
-   * rolled back with its call.
+   * Decides whether a successful branch's connection may return to the pool, or must be closed because of leftover
+   * session state such as a role.
+   *
+   * The application is trusted to have reset the session before releasing a connection. `hasChangedState` means that it
+   * changed the session through a connection that it has not released, and now has no chance to reset it. In a held
+   * branch, any change rules out reuse, because the reset may have been undone when a call was rolled back.
    */
   noteEndOfWork(hasChangedState: boolean): void {
     if (!this.held) this.dirtySession = hasChangedState;

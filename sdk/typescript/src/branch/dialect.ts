@@ -1,5 +1,9 @@
 // The interfaces that hide the differences between databases. Code outside the dialects tests for a capability, never
 // for a particular product.
+//
+// A Dialect lists what a kind of database can do. A Protocol sends the SQL that begins, prepares and ends one branch,
+// which is the database transaction that contains a request's work. The application's own "local" transactions run as
+// savepoints inside that branch, and SavepointRoutines keeps their settings apart.
 
 import type { IsolationLevel } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
@@ -77,7 +81,10 @@ export interface BranchState {
 /** Sends the SQL that begins and ends one branch. Implemented for PostgreSQL, MariaDB and MySQL, and test mode. */
 export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
-  /** Called when a batch fails. If the batch contained a begin that can be retried, returns the batch to resend. */
+  /**
+   * Called when a batch of statements fails. If the batch was beginning the branch and the error can be corrected,
+   * returns the batch to send instead.
+   */
   beginAgain?(error: unknown, statements: string[]): string[] | undefined;
   /** Called before each statement that does not look like a write. */
   beforeRead?(): Promise<void>;
@@ -107,8 +114,9 @@ export interface Protocol {
   /** Asks the database whether the current call has written, even if all its statements looked like reads. */
   callHasWritten?(): Promise<boolean>;
   /**
-   * Returns the database's participants, joined with "+", if the isolation level prevents lost updates. `level` is a
-   * quoted SQL literal, or NULL for the session's default.
+   * Asks whether an isolation level prevents lost updates in this database. If so, returns the participant names under
+   * which the database is registered, joined with "+". `level` is a quoted SQL literal, or NULL for the session's
+   * default. reads.ts explains how the result is used.
    */
   protectedReads?(level: string): Promise<string>;
   /** Returns the database's participant name. Must be called with no transaction open. */
@@ -136,7 +144,7 @@ export interface SavepointRoutines {
   readonly shared?: SharedSavepoints;
 }
 
-/** The operations that let consecutive plain reads share a savepoint. */
+/** The operations that let consecutive simple SELECTs share one savepoint, which saves round trips. */
 export interface SharedSavepoints {
   /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
   branchHasWritten(): Promise<boolean>;

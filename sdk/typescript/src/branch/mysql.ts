@@ -1,3 +1,10 @@
+// Runs a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, and then XA END and
+// XA PREPARE. Concordat's stored procedures name the branch, and write the marker row that later proves its commit.
+//
+// A branch that only read normally need not be prepared, but even a SELECT can write through a stored function. To find
+// out, this file compares the session's "write counters" (the status variables Handler_write, Handler_update and
+// Handler_delete) before and after the work.
+
 import { participantOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
@@ -10,8 +17,8 @@ const databases = new WeakMap<object, string>();
 const mariadbPools = new WeakSet<object>();
 
 /**
- * The participant name last seen on each pool. Reports need it when a begin is refused, for example during a drain,
- * because the database then returns no name.
+ * The participant name last seen on each pool. If the database refuses to begin a branch, for example during
+ * maintenance, it returns no name, so the failure report uses this one.
  */
 const participants = new WeakMap<object, string>();
 
@@ -48,7 +55,7 @@ export const MYSQL: Dialect = {
   protocol: (branch) => new MysqlProtocol(branch),
 };
 
-/** Runs a branch as an XA transaction in MariaDB or MySQL. */
+/** Sends the SQL for one branch. The Protocol interface in dialect.ts documents the methods. */
 class MysqlProtocol implements Protocol {
   /** The write counters before the branch's first statement. They reveal a SELECT that writes through a function. */
   #counters?: string;
@@ -87,7 +94,8 @@ class MysqlProtocol implements Protocol {
     if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
     await branch.step(`XA START ${this.#xid}`);
 
-    // Without this call, rolling back the first local transaction would release the read locks and the snapshot.
+    // A held branch (which stays open between calls) and a serializable one must keep their read locks and snapshot.
+    // Without hold_branch, rolling back the application's first local transaction would release both.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
   }

@@ -51,7 +51,8 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   }
 
   keepSettings(session: string[]): void {
-    // This is needed even without tracking, because mark_branch rejects any unannounced change of role or search_path.
+    // This call is needed even if `tracksSettings` is false. Before the prepare, the routine mark_branch rejects any
+    // change of role or search_path that keep_settings has not recorded.
     this.branch.defer(`CALL concordat.keep_settings('${session.join(" ")}')`);
   }
 

@@ -231,8 +231,9 @@ class PostgresProtocol implements Protocol {
     try {
       await this.branch.sql(...statements);
     } catch (error) {
-      // The cluster may no longer admit this server, for example after a failover, which makes the cached receipts
-      // stale. Clear them for the whole pool, because a retry may get a different connection.
+      // The error may mean that the cluster no longer accepts branches from this server, for example after a failover.
+      // The cached receipts would then be stale. Clear them for the whole pool, because a retry may get a different
+      // connection.
       this.#cache.lastReceipts = new WeakMap();
       throw error;
     }

@@ -1,3 +1,6 @@
+// Phase one of two-phase commit for a single branch. A branch that wrote is prepared, so that it survives a crash and
+// can commit once the cluster has decided. A branch that only read has nothing to commit, and normally ends here.
+
 import type { Branch } from "./branch.js";
 import { noteProtectedReads } from "./reads.js";
 import { cleanUp, close, watchLeft } from "./settle.js";
@@ -50,7 +53,8 @@ export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasCha
   branch.noteEndOfWork(hasChangedState);
   await cleanUp(branch);
 
-  // A hold's reads need not be reported, because the run makes no more calls after preparing its holds.
+  // Once the branch ends, its isolation level no longer guards against lost updates, which the rest of the run must be
+  // told (see reads.ts). A held branch is exempt, because it ends only after the run's last call.
   if (!branch.held) await noteProtectedReads(branch);
   branch.release();
   return true;

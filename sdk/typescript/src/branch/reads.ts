@@ -1,11 +1,15 @@
+// Guards against lost updates when a run reads and writes the same database in separate calls.
+//
+// Suppose one call reads a balance at SERIALIZABLE, and a second call writes the new balance. The application expects
+// the database to detect a concurrent update, so the library calls this a "protected read". But the first call's
+// read-only branch has already ended, and the database cannot relate the write to it. The library therefore records the
+// database's participant name, and fails the run if another of its branches writes there (L3).
+
 import { isParticipant } from "../wire/names.js";
 import type { Branch } from "./branch.js";
 import { isStricter } from "./isolation.js";
 
-/**
- * Records whether the branch that just ended read at an isolation level that prevents lost updates. That protection
- * ends with the branch, so a write to the same database elsewhere in the run must fail (L3).
- */
+/** Adds the database to `scope.protectedReads` if the branch that just ended made protected reads. */
 export async function noteProtectedReads(branch: Branch): Promise<void> {
   const { failures, protectedReads } = branch.scope;
   const level = branch.knownIsolation;

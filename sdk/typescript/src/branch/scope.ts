@@ -1,7 +1,10 @@
+// A branch is the database transaction that contains a request's work. It needs the request's timeouts and options, but
+// this directory must not import the request layer. The request therefore passes them in through this interface.
+
 import type { Failures } from "../wire/failures.js";
 import type { IsolationLevel } from "./isolation.js";
 
-/** What a branch knows about the request that is using it. A held branch gets a new scope for each call. */
+/** What a branch knows about its request. A branch that stays open between calls gets a new scope for each call. */
 export interface BranchScope {
   /** The run's full name, in the form ID:RUN. */
   readonly run: string;
@@ -13,15 +16,22 @@ export interface BranchScope {
   readonly poolTimeout: number;
   /** The isolation level declared by the route or the transaction function. */
   readonly isolation?: IsolationLevel;
-  /** Whether the run is serializable, so that even read-only branches are prepared and validated (L17). */
+  /**
+   * Whether the run is serializable. Even a read-only branch is then prepared, so that the database can guard its reads
+   * against concurrent writes (L17).
+   */
   readonly serializable: boolean;
+  /** Whether the application declared that this work shares no rows with the run's other branches in the database. */
   readonly independent: boolean;
-  /** Whether this is the caller, which cannot share a branch with a service, even in a hold. */
+  /** Whether the request is the caller's transaction function, rather than a handler in a service. */
   readonly inCaller: boolean;
   /** Aborts at the deadline, and when the request is cancelled. */
   readonly signal: AbortSignal;
   readonly failures: Failures;
-  /** Collects the participants whose protected reads have ended. Absent if the run cannot write after this request. */
+  /**
+   * Collects the databases that the request has read at an isolation level that prevents lost updates, in branches that
+   * have ended. The run must not write to them afterwards; see reads.ts. Absent if no such check is needed.
+   */
   readonly protectedReads?: Set<string>;
 }
 

@@ -1,4 +1,8 @@
 // Ends a branch: rolls back a running branch, or commits or rolls back a prepared one.
+//
+// A caller learns the cluster's decision and applies it to its own prepared branches, which is called settling them. A
+// service's branches are settled by the database's agent instead. If the service has callbacks to run, it learns the
+// outcome by polling the database for the marker row that the branch wrote.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { isParticipant } from "../wire/names.js";
@@ -20,7 +24,8 @@ export async function close(branch: Branch): Promise<void> {
       branch.sever(cause);
     }
 
-    // The caller may act on a failed request's reads, such as a 404. A request that only wrote is safe to repeat.
+    // The caller may base a later write on what a failed request read, for example after a 404. Those reads must
+    // therefore be checked for lost updates too (see reads.ts).
     if (branch.mayHaveRead) await noteProtectedReads(branch);
     if (branch.causedFailure) await noteFailedParticipant(branch);
   }
@@ -60,8 +65,8 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
 export const watchLeft = (branch: Branch) => timeLeft(branch.scope) + 60_000;
 
 /**
- * Polls until a service's prepared branch is settled. Returns the outcome, or undefined if it cannot be determined.
- * This need not run inside `Turns.inTurn`.
+ * Polls until a service's prepared branch is settled. Returns the outcome, or undefined if it cannot be determined. The
+ * request has ended by now, so this needs no lock on its connections.
  */
 export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback" | undefined> {
   const markerIsKept = () => watchLeft(branch) > 0;

@@ -1,4 +1,7 @@
 // Classifies database errors as the pg and mysql2 drivers report them. All error codes belong in this file.
+//
+// The main distinction is between conflicts, such as deadlocks, after which the whole transaction can be retried, and
+// errors that a retry would not fix. SQLSTATEs that start with YC are raised by Concordat's own stored routines.
 
 import { messageOf } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
@@ -65,6 +68,7 @@ export function isFromDatabase(error: unknown): boolean {
   return Boolean(codes(error).state);
 }
 
+/** Reports whether the database refused to begin a branch because the same run already has one there. */
 export function isSecondCall(error: unknown): boolean {
   return codes(error).state === "YC001";
 }
@@ -147,8 +151,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     return failures.fail("rollback-only", "a setting was changed in a way that no statement's text shows", { cause });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
-  // A standby rejects the begin, and a read-only session rejects the prepare. The database's error is omitted, because
-  // PostgreSQL's hint recommends a weaker isolation level.
+  // A standby refuses to begin a serializable branch, and a read-only session refuses to prepare one. The database's
+  // error is omitted, because PostgreSQL's hint recommends a weaker isolation level.
   const isReadOnly = (step === "use" && state === "0A000") || (step === "prepare" && isRefusedWrite(cause));
   if (scope.serializable && isReadOnly) {
     return failures.fail(

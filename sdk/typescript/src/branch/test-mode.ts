@@ -1,9 +1,13 @@
+// The database side of test mode, which lets applications test their code without a cluster. The test database needs
+// neither prepared transactions nor Concordat's stored routines: a "prepared" branch simply stays open until it commits
+// or rolls back.
+
 import type { BranchState, Dialect, Protocol, SavepointRoutines } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 
 /**
- * Adapts a dialect for test mode. The snapshot check is disabled, because the branch may be running inside the test's
- * own transaction, whose snapshot is arbitrary.
+ * Adapts a dialect for test mode. The check for outdated snapshots (localtx/snapshot.ts) is disabled, because the
+ * branch may be running inside the test's own transaction, which may have taken its snapshot at any time.
  */
 export function testDialect(real: Dialect): Dialect {
   return {

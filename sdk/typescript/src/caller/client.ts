@@ -1,3 +1,7 @@
+// The public API for starting transactions. `transaction` runs application code and retries it after a conflict; each
+// execution is called a run. `submit` runs no application code, and instead sends the cluster a description of each
+// participant's work (a payload). Both use the retry loop in retry.ts.
+
 import { checkIsolation, isStricter } from "../branch/isolation.js";
 import { Cluster } from "../cluster/client.js";
 import type { ClusterOptions } from "../cluster/credentials.js";

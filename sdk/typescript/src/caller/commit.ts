@@ -1,5 +1,9 @@
 // Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release). The rules
 // are under "Ending a run" in docs/design/libraries/caller.md.
+//
+// A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and
+// has the services' branches committed, while the caller commits its own. The hard case is a Submit that fails: it may
+// have taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
 
 import type { OnePhase } from "../branch/branch.js";
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
@@ -79,8 +83,8 @@ class ClusterDecision implements Decision {
   async rollBack(request: Request): Promise<void> {
     await request.rollBack();
 
-    // A failed one-phase commit leaves no branch, but its Release warns the leader that the database may be refusing
-    // branches (F3).
+    // A Release is needed if the run may have left prepared branches (`exposed`). A failed one-phase commit leaves
+    // none, but its Release warns the leader that the database may be refusing new branches, as after a failover (F3).
     if (request.exposed || request.onePhase) await this.#release(request);
   }
 
@@ -111,7 +115,9 @@ class ClusterDecision implements Decision {
       receipts: [...request.sender.receipts],
       own_receipts: request.ownReceipts,
       branches: request.effects.payloads,
-      held: plan.hold || undefined, // tells the agents to terminate any hold whose response was lost
+      // If a response was lost, a service may still be holding a branch open. This flag tells the agents to terminate
+      // it.
+      held: plan.hold || undefined,
       report: plan.onlyPayloads ? undefined : report,
     };
 
@@ -188,7 +194,8 @@ class ClusterDecision implements Decision {
     );
     if (answer && unsettled.length === 0) return answer;
 
-    // A repeated Submit waits until the agents have committed everything in `receipts`.
+    // Send the Submit again, because it waits until the agents have committed every branch in `receipts`. Any branch
+    // that the caller failed to commit itself moves to that list.
     const again =
       unsettled.length > 0 ? { ...body, receipts: [...body.receipts, ...unsettled], own_receipts: [] } : body;
     const second = await within(TRY_TIMEOUT, this.signal, (signal) =>

@@ -14,7 +14,9 @@ export interface Report {
   /** The cause of the most recent failed run. */
   failure?: string;
   participant?: string;
-  /** The final run's most recent calls; `omitted_calls` counts the earlier ones. Neither is sent with a Submit. */
+  /**
+   * The final run's most recent calls; `omitted_calls` counts the earlier ones. Both are sent only after a rollback.
+   */
   calls?: { service: string; status: number; duration: string }[];
   omitted_calls?: number;
 }
@@ -43,7 +45,7 @@ const CONFLICTS: Record<ConflictKind, string> = {
   other: "OTHER_CONFLICT",
 };
 
-/** Classifies a run that has failed before its Submit. */
+/** Returns the failure code to report for a run that failed before it asked the cluster to commit. */
 export function failureOf({ failures, signal }: Request, error: unknown): string {
   const { conflict = "other", unavailable } = failures;
   const failure = failures.overriding(error);

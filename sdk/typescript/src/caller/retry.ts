@@ -1,4 +1,7 @@
 // Retries the caller's transaction function after a conflict, until there is a final outcome or no retries are left.
+//
+// Each execution of the function is called a run, and run.ts carries it out. This file handles what spans all the runs:
+// the overall deadline, the backoff, the tracing span, and the diagnostic report after a rollback.
 
 import { duration, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -79,6 +82,7 @@ export class Transaction<T> {
     }
   }
 
+  /** Tells the cluster why the transaction rolled back, unless the cluster may have logged an outcome itself. */
   async #reportRollback(error: unknown): Promise<void> {
     const decision = this.#latest?.decision;
     const isOwn = error instanceof ConcordatError && error.id === decision?.id;
@@ -125,7 +129,8 @@ export class Transaction<T> {
 
     this.#retries++;
 
-    // The first retry in test mode may be forced, and must not depend on the time spent in a debugger.
+    // Test mode's `forceRetry` option causes one retry. Skip the backoff and its deadline check for that retry, because
+    // the test may have been paused in a debugger.
     if (this.client.coordinator.role === "test" && this.#retries === 1) return;
     if (await sleep(Math.random() * Math.min(125 * 2 ** this.#retries, 2000), signal)) return;
 

@@ -1,4 +1,8 @@
-// One run of the caller's function: calls the function, prepares its work, and then commits or rolls back.
+// Executes the caller's transaction function once, which is called a run.
+//
+// In phase one, the function does its work, and every database that it wrote to is prepared. In phase two, the cluster
+// decides whether the run commits. After a transient failure such as a deadlock, the run is rolled back and throws
+// Retry, which tells the loop in retry.ts to start a new run.
 
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { Request } from "../request/request.js";
@@ -11,7 +15,10 @@ import type { LockTimeouts } from "./lock-timeout.js";
 import { type Failure, failureOf, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
-/** The maximum number of retries after second-call errors that a proxy's own retry may have caused. */
+/**
+ * A proxy that resends a call makes the run use the same database twice, which fails with `second-call`. A new run may
+ * succeed, so the transaction is retried up to this many times.
+ */
 const MAX_REPEATED_CALLS = 3;
 /** The run timeout in test mode, in milliseconds. It is long because a test may be paused in a debugger. */
 const TEST_TIMEOUT = 3_600_000;
@@ -77,7 +84,8 @@ export class Run<T> {
       signingKey,
       isolation: options.isolation,
       serializable: options.isolation === "serializable",
-      // Only the cluster's log makes an id an idempotency key.
+      // An id chosen by the application is an idempotency key, which works only if the cluster logs the commit. A
+      // one-phase commit would bypass that log.
       allowsOnePhase: options.onePhaseCommit && options.id === undefined && coordinator.role === "caller",
     });
     this.history.calls = request.sender.log.calls;

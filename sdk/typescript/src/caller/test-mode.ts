@@ -1,3 +1,7 @@
+// Test mode, which lets an application test its transactional code without a cluster. An in-memory fake takes the
+// cluster's place, and commits every transaction whose function succeeds. It records the payloads from `addBranch` and
+// `submit` for the test to inspect, instead of sending them to participants.
+
 import type { Payload } from "../cluster/submit.js";
 import { application } from "../request/application.js";
 import { processWide } from "../support/globals.js";

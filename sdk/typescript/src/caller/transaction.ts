@@ -1,4 +1,7 @@
 // The option and result types of a transaction, and the interface to the coordinator that decides its outcome.
+//
+// A "run" is one execution of the transaction function. After a conflict such as a deadlock, the run is rolled back and
+// the function is called again.
 
 import type { IsolationLevel } from "../branch/isolation.js";
 import type { Request } from "../request/request.js";
@@ -20,8 +23,9 @@ export interface CallOptions {
 export interface SubmitOptions extends CallOptions {
   /**
    * An idempotency key: at most one transaction with this id commits, for as long as the cluster remembers the id (one
-   * hour by default). Use 1 to 48 characters from `[A-Za-z0-9._-]`, starting with the prefix in the client's grant. The
-   * id can be reused if the function throws, but not once the cluster has logged an abort for it.
+   * hour by default). Use 1 to 48 characters from `[A-Za-z0-9._-]`. If the client's permissions specify an id prefix,
+   * the id must start with it. The id can be reused if the function throws, but not once the cluster has logged an
+   * abort for it.
    */
   id?: string;
   /**

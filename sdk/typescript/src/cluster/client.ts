@@ -1,5 +1,9 @@
 // The client for the Concordat cluster. It finds a usable node, and resends each request until it gets a response. Each
 // transmission of a request is called a "try".
+//
+// The main requests are Submit, which asks the cluster to commit a transaction, Release, which rolls one back, and Get,
+// which looks up an outcome. To choose a node, the client asks every node for its Status, which names the current
+// leader. It caches the best response until that response is too old or a request to the node fails.
 
 import { race, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -33,7 +37,10 @@ export interface Tries {
 export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 1.25 ** tries, 500), signal);
 
 export class Cluster {
-  /** The Submits that got no response and are being resent. No new run starts while there are any (L8). */
+  /**
+   * The Submits that got no response and are being resent. While there are any, new transactions wait, because they
+   * would acquire locks and then probably get no decision either (L8).
+   */
   readonly unanswered = new Set<Promise<unknown>>();
   #status?: Status;
   #search?: Promise<Status | TryError>;

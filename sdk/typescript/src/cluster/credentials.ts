@@ -1,3 +1,6 @@
+// Loads the TLS credentials with which a client connects to the cluster, and verifies that the server is a Concordat
+// node.
+
 import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as tls from "node:tls";

@@ -1,14 +1,18 @@
-// Fetches a node's Status, which describes the cluster as that node sees it.
+// Fetches a node's Status, which describes the cluster as that node sees it. The client uses it to choose a node for
+// its requests, and to notice that the leader has changed.
 
 import { type Transport, TryError } from "./try.js";
 
 export interface Status {
+  /** A position in the Raft log. A transaction sends it back as `since`, to show that it began after that point. */
   index: string;
+  /** The prefix with which this client's transaction ids must start. */
   id_prefix?: string;
   leader?: string;
   term?: string;
   ready?: boolean;
   cluster_id: string;
+  /** A random id that changes when the cluster is restored from a backup or recovered. */
   timeline: string;
   /** The URL that responded, which may belong to a load balancer. */
   node: string;

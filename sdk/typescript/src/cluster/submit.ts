@@ -1,4 +1,5 @@
-// The two requests that end a run: Submit asks the cluster to commit it, and Release to roll it back.
+// The two requests that end a run (one execution of a transaction function). Submit asks the cluster to commit the run,
+// and Release asks it to roll the run back. Both are safe to repeat, so they are resent if no response arrives.
 
 import { race, within } from "../support/time.js";
 import type { Answer, Cluster, Tries } from "./client.js";
@@ -13,6 +14,10 @@ export interface Payload {
   payload: unknown;
 }
 
+/**
+ * The body of a Submit. `receipts` identifies the branches that services have prepared, `own_receipts` the branches
+ * that the caller has prepared and will commit itself, and `branches` the work that the cluster has yet to prepare.
+ */
 export interface Submission {
   [field: string]: unknown;
   receipts: string[];

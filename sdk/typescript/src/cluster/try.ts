@@ -1,5 +1,8 @@
 // The HTTP transport that sends a single request (a "try") to a single node. It uses node:https, because fetch cannot
 // present a client certificate.
+//
+// After a failure, the client must know whether the request can have reached the node, because a commit request may
+// take effect even if its response is lost. TryError records this in `sent`.
 
 import * as http from "node:http";
 import * as https from "node:https";
@@ -23,7 +26,10 @@ export class TryError extends Error {
     super(message);
   }
 
-  /** What to do next: RESEND, RETRY or FAIL. The cluster specifies this, except for network and proxy errors. */
+  /**
+   * What to do next: RESEND the same request, RETRY the whole transaction, or FAIL. The cluster specifies this, except
+   * for network and proxy errors.
+   */
   get action(): string {
     return this.details.action ?? ([0, 429, 502, 503, 504].includes(this.status) ? "RESEND" : "FAIL");
   }

@@ -1,4 +1,8 @@
-// The interface that an HTTP client adapter implements, both to make a call and to end any hold that the call begins.
+// The interface that an HTTP client adapter implements, so that the library can call a service through that client.
+//
+// One call by the application may take several HTTP requests, especially if the service keeps its database transaction
+// open between calls (a hold). The library then resends the call until it reaches the replica with the open
+// transaction. At the end, it uses the same client to send an OPTIONS request that prepares or rolls back the hold.
 
 /** A call made by the application. `T` is the HTTP client's response type. */
 export interface OutgoingCall<T> {

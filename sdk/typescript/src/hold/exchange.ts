@@ -1,4 +1,9 @@
 // Delivers one HTTP request within a run: signs it, resends it until a replica accepts it, and checks the response.
+//
+// A service may be keeping the run's database transaction open from an earlier call (a hold). Only one replica has that
+// connection, and the request identifies it with a "ticket" from the earlier response. If the load balancer picks
+// another replica, that replica responds with status 421; a replica that is overloaded or stopping responds with 429.
+// No handler has run in either case, so it is safe to resend the request.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
@@ -88,7 +93,8 @@ export class Exchange<T> {
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
       }
 
-      // Clients close a connection only after the response, so ask one request ahead.
+      // If the connection seems tied to the wrong replica, switch to a new one. `Connection: close` takes effect only
+      // after the response, so send it one request early.
       newConnection ||= Math.max(busy, streak.length) >= STUCK - 1;
     }
   }
@@ -181,6 +187,8 @@ export class Exchange<T> {
     const body = await quote(response);
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
+      // Prefer the service's own explanation if holds are in use, or if the service may have called others or used
+      // several pools (it is not a `leaf`).
       const serviceKnowsMore = sender.tickets || !receipts?.leaf;
       throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }

@@ -1,3 +1,7 @@
+// Lets several calls to a service share one database transaction (a held branch), so that each call sees the writes of
+// the earlier ones. The calls must otherwise stay separate: a failed call undoes only its own writes, and no call
+// inherits another's session settings, such as a tenant or role.
+
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import type { BranchScope } from "../branch/scope.js";
@@ -11,7 +15,11 @@ export class HeldBranch {
   local: LocalBranch;
 
   readonly #statements: Statements;
-  /** The depth of the first call that released row locks which the caller believes are still held. */
+  /**
+   * The savepoint depth of the first call that locked rows, as with SELECT FOR UPDATE, and then released them by
+   * rolling back. The caller believes that the rows are still locked, so later writes are rejected to prevent a lost
+   * update.
+   */
   #lostLocksAt?: number;
 
   constructor(
@@ -58,7 +66,8 @@ export class HeldBranch {
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
-    // This call may have written through a view. That write must not be blamed on the shared reads of a later call.
+    // This call may have written through a view. Record that now, or localtx/shared-reads.ts would attribute the write
+    // to a SELECT in a later call.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
     // The stricter levels prevent a lost update without the lock.

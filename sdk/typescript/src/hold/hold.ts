@@ -15,6 +15,9 @@
 // 4. The caller's function returns. Its library sends an OPTIONS request with the latest ticket, and A prepares the
 //    branch and responds with the receipt.
 //
+// A service that calls further services is a sender too. Their holds are its "remote" or "downstream" holds, and it
+// ends them together with its own.
+//
 // This file, held-branch.ts and holder.ts implement the service's side. exchange.ts and remote-hold.ts implement the
 // sender's side. See docs/design/libraries/hold.md.
 
@@ -99,7 +102,7 @@ export class Hold<Callback> {
     const index = this.#steps.findIndex((step) => step.ticket === ticket);
     if (index < 0) throw turns.failures.failConflict("lost-hold");
 
-    // Run inside `inTurn`, so that the request's timeout cannot end the hold halfway through the rollback.
+    // Take the request's connection lock, so that its timeout cannot end the hold halfway through the rollback.
     await turns.inTurn(async () => {
       const forgotten = this.#steps.splice(index + 1);
       for (const step of [...forgotten].reverse()) await this.#forget(step);
@@ -119,7 +122,10 @@ export class Hold<Callback> {
     return held.local;
   }
 
-  /** Creates a branch with a hold slot and a connection. The wait for a slot has the same limit as a pool checkout. */
+  /**
+   * Creates a branch and acquires its connection. Holds may use only part of a pool, so this first waits for a free
+   * slot, with the same time limit as a pool checkout.
+   */
   async #add(scope: BranchScope, turns: Turns, pool: LimitedPool): Promise<HeldBranch> {
     const branch = new Branch(scope, pool, pool.dialect, true);
     const limit = this.holder.maxHolds ?? pool.slots.defaultLimit;
@@ -197,14 +203,16 @@ export class Hold<Callback> {
   /**
    * Interrupts the current call, and rolls everything back.
    *
-   * @returns with `needsReads`, the participants whose protected reads have ended, or undefined if they are unknown
+   * @returns with `needsReads`, the databases that the hold read at an isolation level that prevents lost updates, or
+   * undefined if they are unknown. The run must not write to them afterwards; see branch/reads.ts.
    */
   drop({ needsReads = false } = {}): Promise<string[] | undefined> {
     const interrupted = this.#current?.work;
     interrupted?.cancel(interrupted.turns.failures.failConflict("lost-hold"));
 
     return this.#turn.run(async () => {
-      // A branch reports its reads to its latest request, and a remote hold to the step that began it.
+      // Collect the objects in which the rollback will record those databases. A branch uses the scope of its latest
+      // request, and a downstream hold uses the Sender of the step that began it.
       const reporters = [
         ...[...this.branches.values()].map(({ branch }) => branch.scope),
         ...this.#steps.map(({ remoteHolds }) => remoteHolds.sender),
@@ -223,8 +231,8 @@ export class Hold<Callback> {
   }
 
   /**
-   * Undoes the latest step. Branches that the step began stay open, because an intermediate service may have turned
-   * their reads into a 404 on which the caller relies.
+   * Undoes the latest step's writes. Branches that the step began stay open, because the caller may still rely on what
+   * they read. For example, a service between the caller and this one may have turned the result into a 404.
    */
   async #forget(work: HeldWork): Promise<void> {
     const undone = work.branches.map((held) => held.branch.limit(0, () => held.forgetCall()));

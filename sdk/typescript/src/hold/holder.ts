@@ -1,3 +1,7 @@
+// Keeps track of the holds in this process. A hold is a set of database transactions that a service keeps open between
+// the calls of one run. Each response carries a token called a ticket, which the next call presents in order to
+// continue the same hold. Holds exist only in memory, so a graceful shutdown must give them time to finish.
+
 import { processWide } from "../support/globals.js";
 import { race, within } from "../support/time.js";
 import { randomName } from "../wire/names.js";

@@ -1,3 +1,7 @@
+// A hold keeps a database transaction open between calls, and occupies a pooled connection for all that time. Without a
+// limit, slow callers could exhaust a service's pool. Each hold must therefore take one of a fixed number of slots
+// before it acquires a connection.
+
 import { EventEmitter, once } from "node:events";
 import type { Pool } from "../branch/pool.js";
 import { Mutex } from "../support/mutex.js";

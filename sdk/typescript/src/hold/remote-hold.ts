@@ -1,3 +1,10 @@
+// Ends the holds that this process's calls have begun in other services.
+//
+// A service with a hold leaves its database transaction open for further calls, and responds with a "ticket" that
+// identifies the work so far. That work cannot commit until it is prepared. After the last call, the library therefore
+// sends the service an OPTIONS request with the latest tickets, and gets back receipts for the prepared branches. After
+// a failure, a similar request "drops" the hold, which rolls it back.
+
 import { within } from "../support/time.js";
 import { messageOf } from "../wire/errors.js";
 import { DONE } from "../wire/ticket.js";
@@ -69,8 +76,9 @@ export class RemoteHold {
   /**
    * Asks the service to roll back its hold. If that fails, the agents terminate the hold when the run ends.
    *
-   * @param needsReads whether a later write in the run may depend on what the hold read. Only the service's response
-   * reports those protected reads, so the run then fails if there is no response.
+   * @param needsReads whether the run continues, and might base a write on what the hold read. The response lists the
+   * databases in which such a write could lose an update (see branch/reads.ts), so the run fails if there is no
+   * response.
    */
   async drop(sender: Sender, needsReads: boolean): Promise<void> {
     const tickets = new Map([this.firstTicket]);

@@ -1,3 +1,10 @@
+// Collects the results of the calls that one request makes to other services.
+//
+// A service that has prepared its work returns receipts, which the commit will need. A service that keeps its database
+// transaction open for further calls (a hold) returns a "ticket" instead, which later calls must present. A service
+// that only read may report a "protected read": it read at an isolation level that prevents lost updates, but its
+// database transaction has now ended, and that guarantee with it.
+
 import type { Turns } from "../localtx/turns.js";
 import { CallLog } from "../wire/call-log.js";
 import type { Failures } from "../wire/failures.js";
@@ -13,11 +20,14 @@ export class Sender {
   readonly receipts = new Set<string>();
   /** The tickets that the calls have returned. */
   readonly changedTickets: Tickets = new Map();
-  /** The participants in which a branch with protected reads has ended, in this request or downstream. */
+  /** The databases in which this request, or a service that it called, has made a protected read. */
   readonly protectedReads = new Set<string>();
   readonly log = new CallLog();
   madeCall = false;
-  /** In a serializable run, whether a response was based on reads that will not be validated. */
+  /**
+   * In a serializable run, whether a response was based on reads that cannot be checked for conflicts before the
+   * commit, for example because the service rolled back.
+   */
   hasUnvalidatedReads = false;
 
   /** `deadline` is a `performance.now()` value. */
@@ -55,6 +65,8 @@ export class Sender {
     const both = written.find((participant) => this.protectedReads.has(participant));
     if (!both) return;
 
+    // With holds, the read and the write would normally share a transaction. But if A calls B and A then fails, B's
+    // hold may be rolled back, so that the next call to B begins a new transaction.
     const advice = this.tickets
       ? "; a failed call may have ended the hold of a service behind it, so run the whole transaction again instead of continuing"
       : "";
@@ -65,6 +77,7 @@ export class Sender {
     );
   }
 
+  /** Fails the run if too many services have holds, because every call must carry all their tickets. */
   checkTickets(): void {
     if ((this.tickets?.size ?? 0) <= MAX_TICKETS) return;
     throw this.failures.fail(

@@ -1,4 +1,5 @@
-// Schedules a request's overlapping local transactions on a branch's single connection (L1).
+// Schedules the application's own ("local") transactions when one request has several open at once. The application
+// believes that each has its own connection, but they are all savepoints on the branch's single connection (L1).
 //
 // Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore
 // only one of them, the "current" transaction, has savepoints, and other statements normally wait until it ends.
@@ -64,7 +65,7 @@ class Wait {
    * Progress is counted rather than timed, so that a slow machine does not make a busy request look idle.
    */
   activity: "active" | "quiet" | "idle" = "active";
-  /** The value of `turns.progress` when the latest attempt began. */
+  /** The request's progress counter (`turns.progress`) when the latest attempt began. */
   #lastProgress: number;
   /** The writer that blocks the statement, and the `performance.now()` value at which that wait times out. */
   #blockedBy?: { writer: LocalTransaction; deadline: number };
@@ -119,7 +120,10 @@ export class Scheduler {
     };
   }
 
-  /** Runs a statement as soon as its transaction may use the connection. Do not call this inside `Turns.inTurn`. */
+  /**
+   * Runs a statement as soon as its transaction may use the connection. This takes the request's connection lock
+   * (`Turns.inTurn`), so the calling code must not hold that lock.
+   */
   run<T>(job: Job<T>): Promise<T> {
     const { transaction } = job.scope;
 
@@ -205,8 +209,9 @@ export class Scheduler {
   }
 
   /**
-   * Reports whether to give the current transaction a chance to finish undisturbed, which it gets until the request is
-   * idle. A statement that is unrelated to a known writer skips this stage, so that its timeout starts right away.
+   * Reports whether the statement should let the current transaction continue, in the hope that it finishes first.
+   * Statements do so until the request is idle. The exception is a statement from an unrelated task when the current
+   * transaction has written: it goes straight to `#mustWaitFor`, so that its timeout starts right away.
    */
   #shouldYieldTo(current: LocalTransaction, job: Job, wait: Wait): boolean {
     const waitsAsForLock = current.written && !this.#isAwaitedByCurrent(job);

@@ -1,3 +1,9 @@
+// Works out which of the application's own ("local") transactions a piece of code belongs to.
+//
+// A request's local transactions share one connection, so a statement may have to wait for an open transaction to end.
+// If that transaction is itself awaiting the statement, waiting would deadlock. The scheduler in overlap.ts uses this
+// file to tell the two cases apart.
+
 import { createHook, executionAsyncResource } from "node:async_hooks";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import type { LocalTransaction } from "./transaction.js";

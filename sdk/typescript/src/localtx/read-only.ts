@@ -1,4 +1,7 @@
 // Enforces read-only local transactions in databases that cannot make a savepoint read-only (MariaDB and MySQL).
+//
+// The application's own transactions run as savepoints inside one real transaction, so its START TRANSACTION READ ONLY
+// never reaches the database. The library must reject writes itself.
 
 import type { Dialect } from "../branch/dialect.js";
 import { readOnlyError } from "../branch/sql-error.js";

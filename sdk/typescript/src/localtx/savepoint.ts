@@ -1,5 +1,9 @@
-// Maps local transactions to savepoints: a commit releases the savepoint, and a rollback returns to it. Only one local
-// transaction at a time, the "current" one, has savepoints in the database. overlap.ts decides which one that is.
+// Maps the application's own ("local") transactions to savepoints in the branch: a commit releases the savepoint, and a
+// rollback returns to it. A "scope" is either a local transaction or a savepoint that the application set inside one.
+//
+// Only one local transaction at a time, the "current" one, has savepoints in the database. overlap.ts decides which one
+// that is. A transaction that has nothing to undo can be "suspended", which releases its savepoints so that another
+// transaction can use the connection.
 
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
@@ -12,7 +16,7 @@ import { countSubtransaction } from "./subtransactions.js";
 import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
 
-/** Manages the savepoints of one request in one branch. Call its methods only inside `Turns.inTurn`. */
+/** Manages the savepoints of one request in one branch. Its methods need the connection lock (`Turns.inTurn`). */
 export class Savepoints {
   readonly branch: Branch;
   readonly settings: Settings;
@@ -84,6 +88,8 @@ export class Savepoints {
     if (this.#routines) {
       await this.settings.save(transaction, statement);
     } else if (!transaction.written) {
+      // MariaDB and MySQL detect writes by comparing the session's row counters. Reading them costs a round trip, so
+      // take a baseline only if `hasWritten` may be called for this transaction.
       const mayBeAsked = !singleStatement || mode.readOnly || this.#started.size > 1;
       if (mayBeAsked) transaction.counters ??= await branch.writeCounters();
     }
@@ -113,8 +119,8 @@ export class Savepoints {
   }
 
   /**
-   * Fails the run if rolling back a shared savepoint may have undone a hidden write by an earlier read, which the
-   * application believes is committed.
+   * Consecutive SELECTs share a savepoint, so a failed one rolls back the others too. This fails the run if one of them
+   * may have written, for example through a view, because the application believes that the write is committed.
    */
   async #checkUndoneReads(cause: unknown): Promise<void> {
     if (!(await this.#sharedReads?.hasWritten())) return;
@@ -223,6 +229,10 @@ export class Savepoints {
     }
   }
 
+  /**
+   * Fails the run if a real transaction could not have committed these writes, because it is read-only or could lose an
+   * update. Otherwise, if it wrote, marks the open transactions that read before it as stale.
+   */
   async #checkCommit(transaction: LocalTransaction): Promise<void> {
     const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);
     // If the dialect has read-only savepoints, the database has already enforced this.

@@ -1,3 +1,10 @@
+// Emulates a private database connection for each checkout from a wrapped pool.
+//
+// In reality, all of a request's checkouts share one connection and one database transaction, the branch, which must
+// stay open until it is prepared. The application's own ("local") transactions therefore become savepoints. If sharing
+// the connection would change the application's behavior, as when one checkout would inherit another's role, the run
+// fails instead.
+
 import type { Branch } from "../branch/branch.js";
 import type { Dialect } from "../branch/dialect.js";
 import { abortedTransactionError, isFromDatabase, NOTIFY_ADVICE, unknownSavepointError } from "../branch/sql-error.js";
@@ -246,7 +253,7 @@ export class Session {
     return turns.inTurn(() => branch.interruptible(() => savepoints[how](scope)));
   }
 
-  /** Rolls back a transaction that the application left open. Call this only inside `Turns.inTurn`. */
+  /** Rolls back a transaction that the application left open. Requires the connection lock (`Turns.inTurn`). */
   async abandonTransaction(): Promise<void> {
     const { savepoints } = this.shared;
     const transaction = this.scope?.transaction;

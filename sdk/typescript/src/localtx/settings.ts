@@ -1,3 +1,8 @@
+// In PostgreSQL, SET LOCAL lasts until the end of the transaction. Inside a branch, however, the application's own
+// ("local") transactions are only savepoints, so a setting such as a tenant id would carry over to the next one. The
+// library therefore saves each setting before it changes, and restores it at the local commit. If the setting's name
+// cannot be determined from the SQL, no other local transaction may follow.
+
 import type { Branch } from "../branch/branch.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";
@@ -35,7 +40,7 @@ export class Settings {
     const cannotRestore = hasBothScopes || ![...localSettings, ...sessionSettings].every(isKnown);
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
 
-    // In a hold, even session-level settings must be undone when their call ends.
+    // If the branch stays open for further calls, even session-level settings must be undone when this call ends.
     const mustSave = localSettings.length > 0 || (this.branch.held && sessionSettings.length > 0);
     if (mustSave) await this.#routines?.saveSettings(localSettings.filter(isKnown), sessionSettings.filter(isKnown));
   }
@@ -46,7 +51,7 @@ export class Settings {
     if (known.length > 0) this.#routines?.keepSettings(known);
   }
 
-  /** Reapplies the settings of a suspended transaction. */
+  /** Reapplies the settings of a transaction that was suspended to let another one use the connection. */
   resume(transaction: LocalTransaction): void {
     if (transaction.suspendedSettings) this.#routines?.resumeSettings(transaction.suspendedSettings);
     transaction.suspendedSettings = undefined;

@@ -1,5 +1,6 @@
-// In PostgreSQL, every autocommit statement needs a savepoint, because an error would otherwise abort the branch. Each
-// savepoint costs a round trip, so consecutive plain reads share one until the branch first writes.
+// In PostgreSQL, every autocommit statement needs a savepoint, because an error would otherwise abort the whole branch.
+// Each savepoint costs a round trip, so consecutive "plain reads" share one until the branch first writes. A plain read
+// is a query that takes no row locks and calls only well-known built-in functions.
 //
 // Sharing carries a risk: a plain read can still write, for example through a view. If a later read fails, rolling back
 // the shared savepoint undoes that write too. The database can detect this, but only while the branch has made no other
@@ -43,8 +44,8 @@ export class SharedReads {
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // Users are told to move a read that writes into a local transaction, so assume that any such transaction may
-    // write.
+    // Assume that any local transaction may write. The library's error message advises users to put a SELECT with side
+    // effects in a transaction, and that write must not be attributed to the plain reads that follow.
     if (!isAlone) statements.noteMayHaveWritten();
 
     if (mayShare && statements.writes !== "some" && reopen?.()) {

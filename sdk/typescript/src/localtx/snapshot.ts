@@ -1,3 +1,7 @@
+// In MariaDB and MySQL, each transaction at REPEATABLE READ gets its own snapshot. Inside a branch, however, the
+// application's own ("local") transactions are savepoints in one real transaction, so they all share the first
+// snapshot. A later local transaction could then miss rows that it would normally see. This file detects that case.
+
 import type { Branch } from "../branch/branch.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";

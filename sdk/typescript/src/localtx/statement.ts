@@ -1,3 +1,7 @@
+// The last stage before an application statement reaches the driver. It records what the statement may have done, such
+// as writing rows or changing the session. The library later uses these facts to decide whether the branch must be
+// prepared, and whether its connection can safely return to the pool.
+
 import type { Branch } from "../branch/branch.js";
 import { conflictOf, isRefusedCommit } from "../branch/sql-error.js";
 import { Snapshot } from "./snapshot.js";
@@ -7,8 +11,9 @@ import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 export class Statements {
   readonly snapshot: Snapshot;
   /**
-   * Whether the branch has written. "none" becomes "unknown" after anything other than a successful plain read outside
-   * a local transaction, and after a call in a hold writes or is rolled back.
+   * Whether the branch has written. "unknown" means that the database must be asked. The value stays "none" only while
+   * the branch runs nothing but simple, successful SELECTs in autocommit mode, and none of its calls writes or is
+   * rolled back. shared-reads.ts relies on this.
    */
   writes: "none" | "unknown" | "some" = "none";
   /** The number of local transactions and autocommit statements that appeared to write. */

@@ -1,3 +1,7 @@
+// The bookkeeping for "local" transactions, which the application begins with its driver or ORM. Inside a distributed
+// transaction, they are emulated with savepoints on one shared connection. The database no longer isolates them from
+// each other, so the library records what each has done, in order to detect when they would interfere.
+
 import type { Mode } from "./sqltext/control.js";
 
 /** A transaction that the application began inside a branch, or a single statement in autocommit mode. */
@@ -11,7 +15,7 @@ export class LocalTransaction {
   isSubtransaction = false;
   /** Whether every statement that looked like a write was only a locking read. Undefined if there were none. */
   onlyLocked?: boolean;
-  /** In MariaDB and MySQL, the write counters from before the transaction's statements. */
+  /** In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write. */
   counters?: string;
   /** The sequence numbers, within the branch, of the transaction's first and latest statements. */
   firstStatement = 0;
@@ -24,7 +28,7 @@ export class LocalTransaction {
   changedSession = false;
   /** The transaction changed a transaction-level setting, for example with SET LOCAL. */
   savedSettings = false;
-  /** The transaction's local settings, saved while it is suspended. */
+  /** The transaction's SET LOCAL values, saved while another transaction uses the connection. */
   suspendedSettings?: string;
 
   constructor(

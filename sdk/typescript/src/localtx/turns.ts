@@ -1,3 +1,7 @@
+// A request may start several statements at once, for example with Promise.all, but it has only one connection per
+// database. Each statement may also need savepoint commands around it, which must not interleave with other work. A
+// per-request mutex therefore makes the operations take turns.
+
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import { Mutex } from "../support/mutex.js";
 import { withoutContext } from "../support/storage.js";
@@ -17,6 +21,7 @@ export class Turns {
   readonly sessionsOfBranches: ReadonlySet<{ readonly scope?: Scope }>[] = [];
   /** The request accepts no more statements or calls. */
   ended = false;
+  /** Whether the application attempted a statement or a call after the request had ended. */
   wasUsedTooLate = false;
   /** One of the request's branches has filled the database's subtransaction cache. */
   hasManySubtransactions = false;

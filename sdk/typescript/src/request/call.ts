@@ -1,3 +1,9 @@
+// Makes an HTTP call to a service from inside a transaction, and decides whether the service's work will commit.
+//
+// The response header lists that work. Receipts identify branches that the service has prepared. Tickets identify
+// holds, which are branches that it keeps open for further calls. If the call succeeds, both are added to the current
+// request ("kept"). If it fails, the receipts are discarded, so that the call's writes never commit.
+
 import type { CallResponse, OutgoingCall } from "../hold/call.js";
 import { type Answer, Exchange, type Target } from "../hold/exchange.js";
 import { RemoteHold } from "../hold/remote-hold.js";
@@ -184,7 +190,9 @@ class Call<T> {
     const onlyRedirects = !receipts && [301, 307, 308].includes(response.status);
     if (onlyRedirects || (failed && !receipts?.readOnly)) return;
 
-    // Only the response to a prepare may contain `done`, and only a service itself may replace its `busy` ticket.
+    // Every returned ticket must identify an open hold; the value `done` is valid only in response to a prepare. A
+    // ticket that was sent as `busy` belongs to a service that is waiting for this call, and the response must not
+    // replace it.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsFit = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);

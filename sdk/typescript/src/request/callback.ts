@@ -1,4 +1,8 @@
 // Stores and runs the callbacks registered with afterCommit and afterRollback.
+//
+// A callback normally waits for the outcome of the distributed transaction. If it was registered inside one of the
+// application's own ("local") transactions and that one rolls back, the callback treats the outcome as a rollback. When
+// no distributed transaction is active, callbacks wait for the ORM's ordinary transaction instead.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";

@@ -1,3 +1,7 @@
+// The functions that application code calls to inspect or influence the current transaction. They find it through the
+// async context, so they work both in a caller's transaction function and in a service's handler. A "run" is one
+// execution of the transaction function; every retry is a new run.
+
 import { AsyncResource } from "node:async_hooks";
 import type { Payload } from "../cluster/submit.js";
 import type { Session } from "../localtx/session.js";
@@ -50,8 +54,11 @@ export function setRollbackOnly(): void {
 }
 
 /**
- * Waits until the callbacks of all completed requests have run or been dropped. This usually takes milliseconds, and
- * waits for an outcome until at most a minute after its run's timeout. Closing a wrapped pool waits in the same way.
+ * Waits until the `afterCommit` and `afterRollback` callbacks of all completed requests have run. Closing a wrapped
+ * pool waits in the same way.
+ *
+ * The wait usually takes milliseconds. If a transaction's outcome is still unknown one minute after its timeout, the
+ * library gives up and discards its callbacks.
  */
 export async function waitForCallbacks(): Promise<void> {
   while (pendingCallbacks.size > 0) await Promise.all(pendingCallbacks);

@@ -1,3 +1,8 @@
+// Besides running SQL, a request can call other services, add payloads for the cluster to deliver, and register
+// callbacks. Suppose a handler begins its own ("local") transaction, calls a service that writes, and then rolls back.
+// The rollback undoes only the handler's SQL, and the service's write would still commit. This file detects such cases
+// when the request ends.
+
 import { AsyncResource } from "node:async_hooks";
 import type { Branch } from "../branch/branch.js";
 import { awaitOutcome } from "../branch/settle.js";
@@ -66,7 +71,7 @@ export class Effects {
     return runCallbacks(this.callbacks.splice(0), ending, `transaction ${this.id}`);
   }
 
-  /** Runs the callbacks in the background, when a prepared branch is settled. */
+  /** Polls in the background until the prepared branch commits or rolls back, and then runs the matching callbacks. */
   runCallbacksAfter(watched: Branch): void {
     const [callbacks, owner] = [this.callbacks.splice(0), `transaction ${this.id}`];
     const watch = async () => {

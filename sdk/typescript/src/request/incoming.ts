@@ -1,3 +1,9 @@
+// Finishes a service's request once its handler has responded, and builds the response header for the caller.
+//
+// Normally a successful request is prepared, and the header lists the receipts that prove it. A failed request is
+// rolled back. If the caller asked for a hold, the database transactions stay open for further calls instead. The
+// header then carries a "ticket", a token that the next call presents in order to continue from this point.
+
 import type { Hold } from "../hold/hold.js";
 import type { Holder } from "../hold/holder.js";
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
@@ -70,6 +76,7 @@ export class OrdinaryRequest implements IncomingRequest {
   }
 }
 
+/** A request that has joined its caller's transaction. */
 export class JoinedRequest implements IncomingRequest {
   readonly joined = true;
   matched?: object;
@@ -142,7 +149,8 @@ export class JoinedRequest implements IncomingRequest {
       );
     }
 
-    // A handler that threw gets no receipt, so in a serializable run its reads cannot be validated.
+    // The handler threw, so its branches must not be prepared. A serializable run would prepare even read-only
+    // branches, so end the request as a failure.
     if (this.#handlerFailed && request.serializable && !request.hold) return this.#endAfterFailure();
 
     if (!request.hold) return this.#prepare();
@@ -150,8 +158,9 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   /**
-   * Ends a request with an error status. The caller may base a write on the response, such as a 404, so the request's
-   * reads are either kept in the hold or reported.
+   * Ends a request with an error status, and undoes its writes. Its reads still matter, because the caller may base a
+   * write on the response, for example after a 404. In a hold, the database transaction therefore stays open. Otherwise
+   * the header names the databases in which such a write could lose an update.
    */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
@@ -174,6 +183,7 @@ export class JoinedRequest implements IncomingRequest {
     return this.#headers({ ticket });
   }
 
+  /** Leaves the request's work open in its hold, and returns headers with the new ticket. */
   async #keep({ readOnly, failed }: { readOnly: boolean; failed: boolean }): Promise<Reply["headers"]> {
     const ticket = this.request.keepInHold({ withCallbacks: !failed });
     await this.#close(failed);
@@ -266,7 +276,10 @@ export class JoinedRequest implements IncomingRequest {
     return transactionHeaders(signResponse(this.call, value));
   }
 
-  /** Reports whether all the request's reads will be validated. See serializable.ts. */
+  /**
+   * Reports whether the response may be marked serializable, which promises that everything the request read is checked
+   * for conflicts before the commit. See serializable.ts.
+   */
   #confirmsLevel(keepsWork: boolean): boolean {
     const { request } = this;
     if (!request.serializable || request.failure || request.sender.hasUnvalidatedReads) return false;

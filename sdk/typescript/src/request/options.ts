@@ -1,3 +1,6 @@
+// The options of the middleware, shared by all web frameworks. A caller that includes a route in its transaction
+// decides whether the route's writes commit, so each route must opt in.
+
 import type { IsolationLevel } from "../branch/isolation.js";
 
 /** Options that control how a route participates in transactions. Set on the service, they apply to all routes. */
@@ -40,8 +43,9 @@ export interface ServiceOptions extends RouteOptions {
   /** The longest time for which a caller may hold locks in this service: 1 to 60000 ms. Defaults to 60000. */
   maxTimeout?: number;
   /**
-   * The name that identifies this service in hold tickets. It is required for transactions that use the `hold` option.
-   * Use 1 to 64 characters from `[A-Za-z0-9._-]`. The name must be the same in all replicas, and unique among services.
+   * The service's name. It is required for transactions with the `hold` option, in which the service keeps its database
+   * transaction open between calls. Use 1 to 64 characters from `[A-Za-z0-9._-]`. The name must be the same in all
+   * replicas, and unique among services.
    */
   serviceName?: string;
   /**

@@ -1,3 +1,11 @@
+// The central object of the library: the state of one handler or transaction function while it runs. Wrapped pools and
+// HTTP clients find it through the async context.
+//
+// A request opens one database transaction (a branch) per pool, and normally prepares them all when it ends. If the
+// caller asked for a hold, a service leaves its branches open for the next call instead. The hold records each
+// completed call as a "step", and the response carries a "ticket" that the next call presents to continue from that
+// step.
+
 import { setMaxListeners } from "node:events";
 import { Branch, type OnePhase } from "../branch/branch.js";
 import { type IsolationLevel, isStricter } from "../branch/isolation.js";
@@ -53,6 +61,7 @@ export class Request {
   readonly name: string;
   readonly role: RequestOptions["role"];
   readonly lockTimeout: number;
+  /** The sender's HTTP client might follow a redirect and lose its receipts, so the handler must not redirect. */
   readonly noRedirect: boolean;
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   readonly serializable: boolean;
@@ -60,9 +69,11 @@ export class Request {
   independent: boolean;
 
   readonly failures: Failures;
+  /** The mutex that serializes the request's database operations, and the record of what is in progress. */
   readonly turns: Turns;
   readonly branches = new Map<Pool, LocalBranch>();
   readonly sender: Sender;
+  /** The holds that this request's calls have begun in other services. */
   readonly remoteHolds: RemoteHolds;
   readonly effects: Effects;
 
@@ -141,7 +152,8 @@ export class Request {
   get scope(): BranchScope {
     const { name, lockTimeout, isolation, serializable, independent, signal, failures } = this;
 
-    // A serializable run need not report protected reads, because it cannot commit if any read has ended early.
+    // A service tells its caller where it has read, to guard against lost updates (see branch/reads.ts). A serializable
+    // run does not need this, because it cannot commit at all if a branch that read has ended early.
     const reportsReads = this.role === "service" && !serializable;
     return {
       run: name,
@@ -304,13 +316,14 @@ export class Request {
     return !hasWritten && this.effects.callbacks.length === 0 && !this.effects.hasRemoteWrites;
   }
 
-  /** Undoes the writes of a failed call in a hold, so that it can be held as a read-only call. */
+  /** Undoes the writes of a failed call in a hold. The branches stay open, as if the call had only read. */
   async rollBackCall(): Promise<void> {
     this.checkAlive();
     this.#stopWork();
     await this.#eachHeld((held) => held.rollBackCall());
 
-    // A ticket covers all of a service's earlier steps, so downstream reads cannot be kept without the writes.
+    // The writes that this call made in other services must be undone too. A ticket stands for all of a service's work
+    // up to that point, so there is no way to keep only its reads. Discard everything that the calls returned.
     if (this.effects.hasRemoteWrites) {
       this.sender.hasUnvalidatedReads = true;
       this.sender.receipts.clear();

@@ -25,6 +25,10 @@ export class Route {
     this.independent = independent;
   }
 
+  /**
+   * Reports whether a successful request is expected to use a database or call a service. If such a request does
+   * neither, its handler may have bypassed the transaction, for example through an unwrapped pool.
+   */
   shouldWork(method: string): boolean {
     return this.incoming === "require" || ["POST", "PUT", "PATCH", "DELETE"].includes(method);
   }

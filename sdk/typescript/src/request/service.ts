@@ -1,3 +1,10 @@
+// Decides what happens to an incoming request before its handler runs. Depending on the signed transaction header and
+// the route's options, the request joins its caller's transaction, runs as an ordinary request, or is refused.
+//
+// The caller may ask for a hold, in which the service keeps its database transaction open between calls. Later calls
+// then carry a "ticket", which identifies that hold and the process that owns it (the "holder"). A final OPTIONS
+// request either prepares the hold or "drops" it, which rolls it back.
+
 import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
@@ -151,10 +158,12 @@ export class Service {
     if (!parameters.tickets) return "not asked";
     if (!this.#mayHold) return "turned off";
 
-    // A busy hold is itself waiting for this request, so waiting for the hold would deadlock.
+    // A `busy` ticket indicates a call cycle: this service called another, which is now calling back. The first request
+    // still occupies the hold, so waiting for the hold would deadlock.
     return ticket === BUSY ? "call-back" : "holding";
   }
 
+  /** Replies without running a handler if the request ends a hold, or if its hold is in another replica. */
   #answerItself(verified: Verified): Promise<Reply> | undefined {
     const { call, ticket, parameters } = verified;
     const holder = holderOf(ticket);

@@ -1,3 +1,7 @@
+// In test mode, a test can call its own application through the framework's test client from inside a transaction. The
+// handler then shares the test's database transaction instead of getting its own. Its writes cannot be rolled back
+// separately, so if it fails after writing, the whole transaction must fail.
+
 import { enter } from "../support/storage.js";
 import type { IncomingRequest } from "./incoming.js";
 import type { Request } from "./request.js";

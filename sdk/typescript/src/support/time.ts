@@ -1,3 +1,5 @@
+// Helpers for timeouts and cancellation, built on AbortSignal.
+
 import { setTimeout as delay } from "node:timers/promises";
 
 /** Resolves to true after `ms` milliseconds, or to false if the signal aborts first. */

@@ -1,4 +1,9 @@
-// Records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors (L3).
+// Records a request's outgoing calls, for the diagnostic report after a rollback (L14) and for error messages.
+//
+// A `second-call` error means that a run used the same database in two separate database transactions (L3). The remedy
+// depends on the cause. Two calls to one service need the `hold` option, which makes them share a transaction. That
+// does not help if two services share a database, or if a proxy repeated a call. The log often shows which case
+// applies.
 
 import type { Receipts } from "./response.js";
 import { INDEPENDENT, ONLY_HOLD, REPEATED, REPEATED_OR_SHARED, SAME_DATABASE } from "./second-call.js";
@@ -43,12 +48,14 @@ export class CallLog {
 
     if (others.some((call) => call.host === second.host && lostResponse(call))) return REPEATED;
 
+    // The log is complete only in the caller, once all other calls have finished, and if the failing service is a
+    // `leaf`: it called no other service and used at most one pool.
     const seesWholeRun = own.inCaller && second.receipts?.leaf && others.every(({ ended }) => ended);
     if (!seesWholeRun) return undefined;
     return own.usedPool || others.some(mayHideBranch) ? REPEATED_OR_SHARED : REPEATED;
   }
 
-  /** Returns advice for a protected read and a write that ran in separate database transactions. */
+  /** Returns advice for a run that read in one database transaction and wrote in another, risking a lost update. */
   adviceAfterProtectedRead(participant: string): string {
     const headers = this.calls.filter((call) => hasUsed(call, participant)).map(({ receipts }) => receipts);
     if (headers.length < 2) return SAME_DATABASE; // this request did the read or the write itself
@@ -56,7 +63,7 @@ export class CallLog {
   }
 }
 
-/** Reports whether a call's response listed a receipt or a protected read for the participant. */
+/** Reports whether a call's response says that it prepared a branch in this database, or read from it. */
 function hasUsed({ receipts }: LoggedCall, participant: string): boolean {
   if (!receipts) return false;
   return receipts.words.some((word) => word.startsWith(`${participant}=`)) || receipts.reads.includes(participant);

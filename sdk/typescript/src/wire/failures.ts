@@ -1,3 +1,7 @@
+// Remembers why a request can no longer commit. Throwing an error is not enough, because the application or its ORM may
+// catch the error and carry on. Each failure is therefore also recorded here, and checked before further work and
+// before the prepare. Permanent failures take precedence over conflicts, so that a hopeless transaction is not retried.
+
 import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
 import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 

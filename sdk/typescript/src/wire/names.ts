@@ -10,7 +10,10 @@ export const isId = (id: string) => /^(?!\.+$)[\w.-]{1,48}$/.test(id);
 export const isParticipant = (name: string) => /^[a-z0-9-]{1,64}$/.test(name);
 export const participantOf = (receipt: string) => receipt.slice(0, receipt.indexOf("="));
 
-/** Returns a receipt's qualifier (its last part), or undefined unless the receipt is valid for the run `ID:RUN`. */
+/**
+ * Returns the last part of a receipt, which has the form PARTICIPANT=ID:RUN:QUALIFIER and identifies a prepared branch.
+ * Returns undefined if the receipt is malformed or does not belong to `run`, given as ID:RUN.
+ */
 export function qualifierOf(receipt: string, run: string): string | undefined {
   const match = /^[a-z0-9-]{1,64}=([^:]+:[^:]+):([\w.:-]{1,64})$/.exec(receipt);
   return match?.[1] === run ? match[2] : undefined;

@@ -1,3 +1,6 @@
+// Builds the plain-text responses that the middleware sends on its own, for example when a transaction header is
+// invalid or a handler's work could not be prepared.
+
 import { formatReason } from "./response.js";
 import { RECEIPTS_HEADER } from "./signing.js";
 
@@ -7,8 +10,8 @@ export interface Reply {
   headers: Record<string, string>;
   body: string;
   /**
-   * Set with status 421. It identifies the process that owns the hold, and matches `IncomingRequest.holder` there. An
-   * adapter may forward the request to that process.
+   * Set with status 421, which means that another process has this transaction's work open from an earlier call. The
+   * value matches `IncomingRequest.holder` in that process, so an adapter may forward the request there.
    */
   holder?: string;
 }

@@ -1,4 +1,6 @@
-// Formats and parses the Concordat-Receipts response header.
+// Formats and parses the Concordat-Receipts response header, in which a service tells its caller what became of a
+// call's work. The main value lists the receipts of the prepared branches, or is "none", or reports a failure. Optional
+// parameters follow, separated by semicolons, as in `failed conflict deadlock;participant=orders`.
 
 import { isParticipant } from "./names.js";
 import { formatTickets, isServiceName, parseTickets, type Tickets } from "./ticket.js";
@@ -10,16 +12,20 @@ const MAX_REASON = 1000;
 export interface Receipts {
   /** The main value, split at spaces: for example "none", or a count followed by that many receipts. */
   words: string[];
+  /** One token for each service that has left its work open for further calls, instead of preparing it. */
   tickets: Tickets;
-  /** Whether the work behind the tickets consists only of reads. */
+  /** Whether the call only read. Sent only together with tickets. */
   readOnly: boolean;
-  /** The participants in which a branch with protected reads has ended (L3). */
+  /**
+   * The databases that were read at an isolation level that prevents lost updates, in transactions that have now ended.
+   * A later write by the same run would lack that protection, and must fail (L3).
+   */
   reads: string[];
   /** The participant in which the failure occurred. */
   participant?: string;
   /** Whether a database or service was unavailable to the request or its calls. */
   unavailable?: boolean;
-  /** Whether the receipts and tickets cover everything that the request read, so that it is all validated (L17). */
+  /** Whether everything that the request read is checked for serialization conflicts before the commit (L17). */
   serializable?: boolean;
   /** The name of the responding service. */
   service?: string;

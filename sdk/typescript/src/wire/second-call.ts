@@ -1,4 +1,8 @@
 // The advice in `second-call` errors, which occur when a run tries to open a second branch in the same database (L3).
+//
+// The second branch could not see the first one's writes, and might wait for its locks. If both calls go to one
+// service, the remedy is a hold, which keeps one branch open across the calls. Otherwise the application can declare
+// the branches "independent", promising that they share no rows.
 
 /** The suite in test/sdk requires this warning in every message that suggests independent calls. */
 const RISK_OF_INDEPENDENCE = "can lose updates";
@@ -8,9 +12,11 @@ export const INDEPENDENT =
   "declare both independent, with the route's option independent (independent: true; in a caller, call independent() first)";
 
 export const SAME_DATABASE = `two services, a service and the caller, or two pools use the same database, and a hold cannot join them: ${INDEPENDENT}`;
+/** For two calls that reach the same service. */
 export const ONLY_HOLD =
   "set the option hold on the caller's transaction, as in { hold: true }, " +
   "so that a service runs all its calls in one database transaction; every service on the way must allow holds";
+/** For a single call that was delivered twice. */
 export const REPEATED =
   "a client or proxy has repeated a call that was already being served; give that call a longer timeout, or turn off its retries";
 export const REPEATED_OR_SHARED =
@@ -20,6 +26,8 @@ export const REPEATED_OR_SHARED =
 /**
  * The default advice, keyed by whether the request uses a hold and, if not, why. Unless it was asked to hold, a service
  * cannot tell which service received the first call, so that advice covers both possibilities.
+ *
+ * "call-back" refers to a call cycle: service A calls B, and B calls A while A's first request is still running.
  */
 export const SECOND_CALL_ADVICE = {
   "not asked":

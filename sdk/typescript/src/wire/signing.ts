@@ -1,5 +1,8 @@
 // Signs and verifies the request and response headers. Neither is trusted without a signature: the sender of a
 // transaction header decides whether a request's writes commit, and a receipts header decides what the caller commits.
+//
+// Signatures are HMAC-SHA256, with a key that callers and services share. A response's signature also covers the
+// request's signature, so a response cannot be replayed for another call.
 
 import { createHmac, timingSafeEqual } from "node:crypto";
 import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
@@ -7,7 +10,7 @@ import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
 
 export const TRANSACTION_HEADER = "concordat-transaction";
 export const RECEIPTS_HEADER = "concordat-receipts";
-/** Lets a load balancer send all calls of a holding run to one replica. */
+/** Lets a load balancer send all calls of a run to the replica that keeps the run's database transaction open. */
 export const RUN_HEADER = "concordat-run";
 
 /** The maximum allowed difference between a caller's and a service's clocks, in milliseconds. */
@@ -23,14 +26,17 @@ export interface RunParameters {
   expires: number;
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   serializable?: boolean;
-  /** Present whenever the run uses holds, even before the first ticket is issued. */
+  /**
+   * Present if services should keep their database transactions open between calls (holds). It contains a token for
+   * each hold so far, and is empty on the first call.
+   */
   tickets?: Tickets;
   end?: End;
   /** The sender's HTTP client may follow redirects without its library noticing. This library never sets the flag. */
   noRedirect?: boolean;
 }
 
-/** The two ways to end a hold. */
+/** The two ways to end a hold: prepare its work, or roll it back. */
 export type End = "prepare" | "drop";
 
 /** Ties a response to one call, so that it cannot be replayed for another. */

@@ -1,4 +1,8 @@
-// A ticket identifies the state of one service's hold. It has the form NAME@HOLDER.STEP, NAME@busy or NAME@done.
+// Formats and parses tickets. When a service keeps its database transaction open between calls (a hold), it returns a
+// ticket, which the next call presents in order to continue that transaction.
+//
+// A ticket has the form NAME@HOLDER.STEP. NAME is the service, HOLDER is a random id for the process with the open
+// connection, and STEP is a random id for the latest call. NAME@busy and NAME@done are special values, described below.
 
 /** Maps each service name to the part of its ticket after the `@`. */
 export type Tickets = Map<string, string>;

@@ -1,3 +1,5 @@
+// Creates tracing spans for transactions and requests, and propagates them in HTTP headers.
+//
 // OpenTelemetry is an optional dependency. Without it, or without a registered SDK, nothing here has an effect.
 
 import type * as OpenTelemetry from "@opentelemetry/api";

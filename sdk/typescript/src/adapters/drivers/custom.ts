@@ -1,3 +1,7 @@
+// Support for ORMs such as Knex and Sequelize, which manage connections in a pool of their own. There is no `pg` or
+// `mysql2` pool to wrap, so the ORM's adapter describes its pool with the interface below, and asks the library before
+// each checkout.
+
 import type { EventEmitter } from "node:events";
 import { instrumentMysql2, mysql2Driver } from "./mysql2.js";
 import { instrumentPg, pgDriver } from "./pg.js";
@@ -7,7 +11,10 @@ import { type Driver, type JoinedPool, join, type PoolOptions } from "./pool.js"
 export interface CustomPool<Connection> {
   /** The `pg` or `mysql2` module that the ORM has loaded. Connections from `mysql2/promise` are not supported. */
   driver: object;
-  /** The maximum number of connections, or Infinity. By default, holds may use three quarters of them. */
+  /**
+   * The maximum number of connections, or Infinity. By default, up to three quarters of them may be taken by holds,
+   * which keep a database transaction open between calls.
+   */
   size: number;
   acquire(): Promise<Connection>;
   /** Releases a connection. If `discard` is true, it must be closed immediately, even during a statement. */

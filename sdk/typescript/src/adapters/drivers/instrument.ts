@@ -1,3 +1,6 @@
+// Patches the database drivers, so that a statement neither joins the wrong transaction nor bypasses the right one. The
+// library finds the current transaction through Node's async context.
+//
 // pg and mysql2 run callbacks in the async context of whichever request opened the socket or released the connection.
 // Statements made in such a callback would join another request's transaction. The drivers offer no hook to prevent
 // this, so wrapping a pool patches the driver's classes, as tracing libraries do.
@@ -21,9 +24,9 @@ export function keepContext(prototype: object, method: string): void {
 }
 
 /**
- * Patches a method to reject statements that would escape the transaction: those sent during a run on a connection that
- * does not belong to it. A branch's own statements are unaffected, because the library sends them outside the run's
- * context.
+ * Patches a method to reject statements that would bypass the active transaction and commit immediately. This happens
+ * if the pool is not wrapped, or if the connection was checked out before the transaction began. Statements that do go
+ * through the transaction pass the check, because the library sends them with an empty async context.
  */
 export function refuseEscapes(
   prototype: object,

@@ -1,3 +1,8 @@
+// Connects the mysql2 driver to the library. During a transaction, a wrapped pool hands out proxies (`standIn` in the
+// code) that all share one real connection. A proxy passes each statement to a Session, which turns the application's
+// BEGIN and COMMIT into savepoints. This file translates between the Session's promises and mysql2's callbacks and
+// events.
+//
 // Import only types from mysql2, so that applications without that driver can still load and bundle this file.
 
 import type { EventEmitter } from "node:events";

@@ -1,3 +1,7 @@
+// Connects the pg driver to the library. During a transaction, a wrapped pool hands out proxy clients (`standIn` in the
+// code) that all share one real connection. A proxy passes each statement to a Session, which turns the application's
+// BEGIN and COMMIT into savepoints. This file handles the various ways of calling `query` and `connect`.
+//
 // Import only types from pg, so that applications without that driver can still load and bundle this file.
 
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";

@@ -1,4 +1,9 @@
 // The logic shared by the wrappers for all connection pools.
+//
+// All of a request's work in one database must run in one database transaction, its branch, and therefore on one
+// connection. The request's first checkout takes that connection from the real pool. Every checkout, including the
+// first, returns a proxy for it (`standIn` in the code). Outside a transaction, the application gets ordinary
+// connections.
 
 import { EventEmitter } from "node:events";
 import type { Branch } from "../../branch/branch.js";
@@ -41,14 +46,16 @@ export interface JoinedPool<Connection> {
   /** Releases a proxy connection; with `discard`, as if it were closed. Returns false for any other connection. */
   release(connection: Connection, discard?: boolean): boolean;
   /**
-   * Await this before closing the pool. It rolls back the holds that use the pool's connections, and waits for pending
-   * callbacks, which need the pool to learn their outcome. Returns undefined if there is nothing to wait for.
+   * Await this before closing the pool. It rolls back any transactions that are being held open between calls on the
+   * pool's connections. It also waits for pending `afterCommit` and `afterRollback` callbacks, because the library
+   * needs the pool to look up their outcome. Returns undefined if there is nothing to wait for.
    */
   drain(): Promise<void> | undefined;
 }
 
 export type Callback = (error: unknown, ...results: unknown[]) => void;
 
+/** Creates the hooks through which a pool hands out proxy connections during a transaction. */
 export function join<Connection extends EventEmitter>(
   driver: Driver<Connection>,
   pool: Pick<Pool<Connection>, "acquire" | "release" | "exhausted"> & { size?: number; events?: EventEmitter },

@@ -1,4 +1,8 @@
 // Detects when reading a response body fails, without consuming or replacing the application's stream.
+//
+// A service prepares its writes before it responds. If the response body is then cut off, the application sees a failed
+// call and may repeat it, although the first call's writes are still due to commit. The library must notice this, so
+// that it can roll the transaction back.
 
 import { errorMonitor } from "node:events";
 import { isErrored, Readable } from "node:stream";

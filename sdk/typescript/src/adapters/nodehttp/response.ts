@@ -1,3 +1,9 @@
+// Delays a handler's response until its database work has been prepared.
+//
+// The response starts in the state `buffering`, where writes are only recorded. When the handler ends or flushes the
+// response, or fills the buffer, the state becomes `preparing`. Normally the recorded writes are then replayed
+// (`sent`). If the response reports success but the work cannot commit, an error response is sent instead (`replaced`).
+
 import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
 import { type IncomingRequest, outside } from "../../adapter.js";
 

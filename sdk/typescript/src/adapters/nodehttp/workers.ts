@@ -1,6 +1,9 @@
-// node:cluster and pm2 workers share one port, so a load balancer cannot pick the worker that owns a hold. Another
-// worker therefore forwards the request over the owner's Unix socket. If it cannot, it responds with status 421, and
-// the sender tries again.
+// Forwards requests between the worker processes of node:cluster or pm2.
+//
+// When a service keeps a database transaction open between calls (a hold), every later call must reach the process that
+// has the connection (the holder). Workers share one port, so a load balancer cannot choose among them. A worker that
+// receives another worker's call therefore forwards it over a Unix socket. If that is not possible, it responds with
+// status 421, and the sender tries again.
 
 import cluster from "node:cluster";
 import { createHash } from "node:crypto";

@@ -1,5 +1,6 @@
-// Recognizes "plain reads": queries that are simple enough to share a savepoint. sdk/testdata/plain-reads.json
-// specifies them for the libraries in all languages.
+// Recognizes "plain reads": PostgreSQL queries that are very unlikely to have side effects. An autocommit statement
+// normally gets its own savepoint, but consecutive plain reads share one to save round trips. The test cases in
+// sdk/testdata/plain-reads.json apply to the libraries in all languages.
 
 import { keyword, type Token } from "./token.js";
 

@@ -1,10 +1,20 @@
+// Inspects the application's SQL before it is sent. Inside a distributed transaction, some statements must be emulated
+// (COMMIT), some rejected (NOTIFY, which PostgreSQL cannot prepare), and some undone later (SET LOCAL). This file
+// recognizes them by matching keywords; it is not a full parser.
+
 import type { Syntax } from "../../branch/dialect.js";
 import { type IsolationLevel, isolationIn } from "../../branch/isolation.js";
 import { type Control, parseControl } from "./control.js";
 import { isPlainQuery } from "./plain-read.js";
 import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
 
-/** A property of a statement. See docs/design/libraries/localtx.md, and the cases in sdk/testdata/statements.json. */
+/**
+ * A property of a statement. `control` begins, ends or resets a transaction, and `session` changes session state.
+ * `session-lock` takes a lock that the library cannot keep until the global commit. `own-wait` sets its own limit on
+ * lock waits, as NOWAIT does.
+ *
+ * See docs/design/libraries/localtx.md, and the cases in sdk/testdata/statements.json.
+ */
 export type Trait =
   "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
 
