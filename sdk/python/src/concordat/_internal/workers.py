@@ -1,5 +1,8 @@
 """A bounded thread pool without a queue: it accepts work only if a thread is free.
 
+The library uses it to prepare or commit in several databases at once. If no worker is free, the calling thread does the
+work itself.
+
 ThreadPoolExecutor is unsuitable because it queues work. It also acquires shared locks in Python code, where an
 exception raised by a signal handler can leave them locked. Here, such an exception can at worst leak one thread.
 """

@@ -1,4 +1,10 @@
-"""Middleware for ASGI applications that run on asyncio, such as FastAPI and Starlette."""
+"""Middleware for ASGI applications that run on asyncio, such as FastAPI and Starlette.
+
+A service must prepare its database work before it responds, because the proof (the receipts) travels in a response
+header. The middleware therefore runs the application in the caller's transaction, and buffers its response. If the
+caller asked for a *hold*, the work instead stays open for further calls, until an OPTIONS request ends it. The
+``request`` package makes these decisions, and this module translates them to and from ASGI messages.
+"""
 
 from __future__ import annotations
 

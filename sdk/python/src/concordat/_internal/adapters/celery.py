@@ -1,4 +1,6 @@
-"""Rejects Celery tasks sent during a run. They would not see the run's writes, and would survive a rollback.
+"""Rejects Celery tasks that are sent during a distributed transaction.
+
+Such a task could start before the transaction's writes are visible, and would run even after a rollback.
 
 Celery's signals cannot block a task, because Celery ignores exceptions from signal handlers. This module therefore
 patches the public method ``Celery.send_task``, which both ``delay`` and ``apply_async`` call.

@@ -1,4 +1,10 @@
-"""The DB-API connection proxy that an ORM receives during a run. Its transactions are savepoints in the branch."""
+"""The DB-API connection and cursor proxies that an ORM receives during a distributed transaction.
+
+All of a request's work in one database runs in one real transaction, the branch, which must stay open until it is
+prepared. The proxies therefore turn the application's own (*local*) transactions into savepoints. They inspect every
+statement, and reject SQL that would end the branch or prevent its prepare. Several proxies may share the real
+connection, so each statement first waits for the Scheduler.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +55,8 @@ def _is_buffered(kind: object) -> bool:
 
 
 class Connection:
+    """One checkout of the branch's connection, which looks like a private connection to the application."""
+
     def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
         self.request = request
         self.branch = scheduler.branch
@@ -99,7 +107,8 @@ class Connection:
         if not is_used:  # after a statement, the ORM itself reads this attribute to collect notices
             self.lend()
         if self.request.hold:
-            return self  # a SET on the raw connection would leak into the next call undetected
+            # The branch stays open for later calls, which would inherit any SET sent on the raw connection.
+            return self
 
         self._scheduler.note_exposed_driver()
         return driver
@@ -214,6 +223,8 @@ class Connection:
 
 
 class Cursor:
+    """Wraps a driver's cursor, so that every statement goes through ``Connection.statement``."""
+
     concordat_joined = True  # a marker that, unlike the class, is visible through the ORM's cursor wrappers
     _connection: Connection
     _cursor: Any

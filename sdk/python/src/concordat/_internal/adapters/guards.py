@@ -1,4 +1,8 @@
-"""Loads the adapters that stop work from escaping a transaction, even if the application has wrapped nothing."""
+"""Loads the adapters that stop work from escaping a transaction, even if the application has wrapped nothing.
+
+For example, a statement on an unwrapped SQLAlchemy engine would commit immediately, and stay committed if the
+distributed transaction rolled back. The guards turn such mistakes into errors.
+"""
 
 from __future__ import annotations
 

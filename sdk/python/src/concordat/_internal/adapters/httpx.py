@@ -1,4 +1,10 @@
-"""The adapter for httpx and httpx2, sync and async. Both have the same interface, so this module imports neither."""
+"""The adapter for httpx and httpx2, sync and async. Both have the same interface, so this module imports neither.
+
+The adapter wraps a client at two levels. ``send`` marks the start and end of one call by the application, including its
+redirects. The transport passes each HTTP request to OutgoingCall, which adds the transaction header and checks the
+response. If services keep their database transactions open between calls (*holds*), the library also uses the transport
+to resend requests that reach the wrong replica, and to end each hold with an OPTIONS request.
+"""
 
 from __future__ import annotations
 
@@ -192,7 +198,8 @@ class _Transport:
             vars(sent).clear()
             vars(sent).update(vars(request), headers=request.headers.copy())  # copy.copy would drop the body
         sent.headers.update(transmission.headers)
-        # A hold can outlive a `with httpx.Client()` block. The closed client's pool would leak the new connection.
+        # The request that ends a hold may be sent after a `with httpx.Client()` block has ended. The closed client's
+        # pool would leak the new connection.
         if self._client.is_closed:
             sent.headers["Connection"] = "close"
 

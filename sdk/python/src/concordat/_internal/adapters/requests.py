@@ -1,4 +1,10 @@
-"""The adapter for the ``requests`` HTTP client."""
+"""The adapter for the ``requests`` HTTP client.
+
+In a transaction, a wrapped session passes every request to OutgoingCall, which adds the transaction header and collects
+the service's receipts from the response. If services keep their database transactions open between calls (*holds*), a
+request may have to be resent until it reaches the right replica, so its body is buffered. The same transport adapter
+later sends the OPTIONS request that ends the hold.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Detects handled exceptions and background tasks in Starlette and FastAPI, which ASGI middleware cannot see.
 
+If a handler raises, its partial writes must not commit, even if an exception handler responds with status 200.
+Background tasks expect the handler's writes to be committed, so they must wait for the global commit.
+
 Starlette has no hook for either, so this module patches ``__call__`` on its public classes. The patches have no effect
 outside a transaction.
 """

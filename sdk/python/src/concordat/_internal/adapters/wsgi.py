@@ -1,4 +1,10 @@
-"""Middleware for WSGI applications, such as Flask."""
+"""Middleware for WSGI applications, such as Flask.
+
+The middleware runs the application in its caller's transaction. It buffers the response until the database work has
+been prepared, because the proof (the receipts) travels in a response header. A caller may instead ask for a *hold*,
+which keeps the work open for further calls. Each hold reserves a server thread for those calls, so holds need the
+``threads`` option.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""The life cycle of a branch: a request's single real transaction in one database. Subclasses supply the SQL."""
+"""The life cycle of a branch: a request's single real transaction in one database. Subclasses supply the SQL.
+
+A branch acquires a connection, begins at the first statement, and is prepared or rolled back when the request ends. The
+application's own (*local*) transactions run as savepoints inside it, managed by the ``localtx`` package. Two special
+cases recur below.
+
+A *held* branch stays open for several calls to the same service. Each call is a numbered *step* with its own savepoint,
+so that it can be undone separately.
+
+A *watched* branch belongs to a service that has callbacks waiting for the outcome. Services never contact the cluster,
+so the service polls the database to learn whether this branch committed.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +63,9 @@ class Branch(ABC):
 
     ``lock`` guards the connection. Local transactions must hold it when they call the methods in their section below.
     The other public methods acquire it themselves.
+
+    Some methods take ``last_turn``, a context manager that ends the request's local transactions and then holds the
+    lock.
     """
 
     lease: Lease
@@ -59,7 +73,8 @@ class Branch(ABC):
 
     # Capabilities that local transactions depend on. They are not part of Dialect, because none applies in test mode.
     saves_settings = False  # the database provides the routines that undo a SET LOCAL
-    shares_reads = False  # plain reads may share a savepoint
+    # Consecutive simple SELECTs may share a savepoint, which saves round trips.
+    shares_reads = False
     keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
     cached_subtransactions: int | None = None  # beyond this many savepoints with writes, other sessions slow down
 
@@ -115,7 +130,7 @@ class Branch(ABC):
 
     @property
     def is_prepared_even_if_only_read(self) -> bool:
-        """True if the service will poll for the outcome, or if reads must stay protected until the decision (L17)."""
+        """True if the service will poll for the outcome, or if a serializable run must keep its read locks (L17)."""
         return self.watched or self.state.header.serializable
 
     # Life cycle.
@@ -465,7 +480,7 @@ class Branch(ABC):
         return None
 
     def has_ever_written(self) -> bool:
-        """Ask the database whether the branch has written, including rolled-back writes. Used for shared reads."""
+        """Ask the database whether the branch has written, including writes that were rolled back."""
         return True
 
     def is_read_only_by_default(self) -> bool:
@@ -551,7 +566,7 @@ class Branch(ABC):
             raise
 
     def _batch(self, *statements: str) -> list[tuple[Any, ...]]:
-        """Send statements in order. Return the last statement's rows, with the limitation of ``Lease.send_batch``."""
+        """Send statements in order. Return the last statement's rows, except that asyncio drivers may not."""
         if len(statements) > 1 and self.lease.takes_batches:
             with self._sending():
                 return self.lease.send_batch("; ".join(statements))
@@ -585,7 +600,9 @@ class Branch(ABC):
     def note_protected_reads(self) -> None:
         """Record whether the branch that just ended read at a level that prevents lost updates.
 
-        That protection ends with the branch, so a write to the same database elsewhere in the run must fail (L3).
+        Such reads are called *protected*. The protection ends with the branch: if another call in the run then wrote to
+        the same database, it could overwrite a concurrent update. Recording the database makes that write fail the run
+        (L3).
         """
         state = self.state
         is_exempt = not state.reports_reads or state.failure or self._independent or self.receipt
@@ -616,6 +633,7 @@ class Branch(ABC):
         return f"SELECT concordat.{routine}({argument})"
 
     def _raise_if_second_call(self, error: Exception) -> None:
+        """Raise if the database refused this branch because the same run already has a branch there."""
         if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
             raise self._second_call(named[1], error) from error
 
@@ -678,15 +696,15 @@ class Branch(ABC):
         return not can_follow_commit(commit_error)
 
     def _abort_and_note_reads(self) -> None:
-        """Roll back and record protected reads.
+        """Roll back, and record whether the branch's reads rule out later writes (see ``note_protected_reads``).
 
-        If the connection is lost, the query for those reads fails the run, which must not continue without knowing
-        them.
+        That check queries the database. If the connection is lost, the query fails the run, which is the safe choice.
         """
         try:
             self._abort()
         finally:
-            # The caller may act on a failed request's reads, such as a 404. A failed write, however, is safe to repeat.
+            # The caller may base a later write on what a failed request read, for example after a 404. A request that
+            # only wrote needs no such check.
             if self._made_query:
                 self.note_protected_reads()
 

@@ -1,4 +1,9 @@
-"""Runs an operation on several branches concurrently, so that a request waits only for its slowest database."""
+"""Runs an operation on several branches concurrently, so that a request waits only for its slowest database.
+
+A request has one branch in each database that it used, and must prepare, commit or roll back all of them. Branches with
+asyncio drivers run as tasks. Branches with blocking drivers are offered to worker threads, and the calling thread
+handles any that no worker has started.
+"""
 
 from __future__ import annotations
 

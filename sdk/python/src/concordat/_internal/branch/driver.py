@@ -1,5 +1,8 @@
 """Sends the library's own statements on a DB-API connection.
 
+An ORM adapter takes a connection from the application's pool and wraps it in a Lease. The library uses the lease for
+statements such as SAVEPOINT and PREPARE TRANSACTION, without going through the ORM.
+
 All operations here block. SQLAlchemy's asyncio drivers provide the same blocking interface inside a greenlet.
 """
 

@@ -14,7 +14,10 @@ _BRANCHES: dict[Dialect, type[Branch]] = {POSTGRES: PostgresBranch, MYSQL: MySQL
 
 
 def new_branch(state: RunState, database: Database, step: int | None, in_test_mode: bool) -> Branch:
-    """Return a new, unconnected branch, or fail the run if the database is not supported."""
+    """Return a new, unconnected branch, or fail the run if the database is not supported.
+
+    If the branch is to stay open across several calls, ``step`` is the index of the current call. Otherwise it is None.
+    """
     kind = OrdinaryBranch if in_test_mode else _BRANCHES.get(database.dialect)
     if not kind:
         raise state.forbid(database.refusal)

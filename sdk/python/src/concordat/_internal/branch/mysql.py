@@ -1,5 +1,10 @@
 """The dialect and the XA-based branch for MariaDB and MySQL.
 
+A branch runs between XA START and XA PREPARE. Concordat's stored procedures name it, and write the marker row that
+later proves its commit. A branch that only read normally need not be prepared, but even a SELECT can write through a
+stored function. To find out, this module compares the session's *write counters*, such as Handler_write, before and
+after the work.
+
 Every query here sets its own row limit, which overrides the session's sql_select_limit.
 """
 
@@ -107,7 +112,11 @@ class MySQLBranch(Branch):
 
     @property
     def _end_branch(self) -> str:
-        """The statement that resets the session. It fails on a session lock, unless the connection is borrowed."""
+        """The statement that resets the session.
+
+        It fails if a session lock is still held. The exception is a *borrowed* connection, which the application was
+        using before the transaction and which may hold older locks.
+        """
         return self._call(f"end_branch({str(self.lease.borrowed).lower()})")
 
     def _question(self, routine: str, argument: str) -> str:
@@ -140,7 +149,8 @@ class MySQLBranch(Branch):
         return super().hand_over(state, step)
 
     def _participant_name(self) -> str:
-        return self._participant or self.database.reported_participant  # a failed begin does not return the name
+        # If begin_branch failed, it returned no name, so fall back to the last name seen on this pool.
+        return self._participant or self.database.reported_participant
 
     def _start(self, isolation: Isolation | None) -> None:
         with self.fragile():
@@ -150,7 +160,8 @@ class MySQLBranch(Branch):
         self.is_open = True
 
         if self.step is not None or self.state.header.serializable:
-            # Without this call, rolling back the first local transaction would release the read locks and the snapshot.
+            # A branch that stays open between calls, or is serializable, must keep its read locks and snapshot. Without
+            # hold_branch, rolling back the application's first local transaction would release both.
             with self.fragile():
                 self.query(self._call("hold_branch()"))
 
@@ -211,7 +222,8 @@ class MySQLBranch(Branch):
             return True
         self._refuse_session_locks()
 
-        # A rollback does not restore session variables, and the failed run rejected any reset by the application.
+        # A rollback does not restore session variables. The application cannot have reset them either, because a failed
+        # run rejects all further statements.
         return not self.changed_session
 
     def _stop_statement(self) -> None:

@@ -1,4 +1,9 @@
-"""The interface to a wrapped connection pool, implemented by each ORM adapter."""
+"""The interface to a wrapped connection pool, implemented by each ORM adapter.
+
+One Database object stands for a SQLAlchemy engine or a Django database alias. A branch uses it to acquire a connection,
+and to wait in a way that suits the driver, whether blocking or asyncio. The object outlives individual transactions, so
+it also caches facts that would otherwise cost each branch a round trip.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +37,20 @@ class Database:
         self.dialect = dialect
         self.participant = participant
         self.refusal = refusal
+        # Limits how many of the pool's connections may stay in a transaction between calls.
         self.held_branches = WaitQueue()
         self.address: tuple[object, ...] | None = None  # the server and database, if known from the configuration
 
         # Information cached for all branches of this pool.
         self.name = ""  # the database's name, if it is needed to locate the routines
         self.is_mariadb = False  # set together with ``name``
-        # The last receipt issued on each driver connection. A restart or failover invalidates a receipt, but it also
-        # closes the connection, so the stale entry is not used.
+        # The last receipt (the name of a prepared branch) issued on each driver connection, from which the next one can
+        # be derived. A restart or failover invalidates a receipt, but it also closes the connection, so the stale entry
+        # is not used.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self.reported_participant = participant or ""
-        # Set permanently once begin_branch reports that the table concordat.setting is not empty. This is an Event so
-        # that copies of this object share it.
+        # Set permanently once the database reports that the table concordat.setting lists settings for the library to
+        # monitor. This is an Event so that copies of this object share it.
         self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:

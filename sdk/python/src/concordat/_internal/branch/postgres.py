@@ -1,4 +1,13 @@
-"""The dialect and the branch for PostgreSQL, based on PREPARE TRANSACTION."""
+"""The dialect and the branch for PostgreSQL, based on PREPARE TRANSACTION.
+
+The branch calls stored routines in the ``concordat`` schema. begin_branch follows BEGIN, name_branch returns the
+*receipt* that identifies the prepared transaction, and mark_branch writes the marker row that later proves its commit.
+
+Much of the remaining code deals with session-level advisory locks, which must last until the global commit even if the
+application unlocks them earlier. keep_locks acquires each lock a second time, and transfer_locks hands the locks to the
+prepared transaction. A *borrowed* connection, which the application was using before the transaction, may hold older
+locks. Those are *exempt*, and are left alone.
+"""
 
 from __future__ import annotations
 
@@ -178,8 +187,9 @@ class PostgresBranch(Branch):
         if wrote and self._lost_locks and self._call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-        # ``wrote`` is also true after a locking read, unless the call failed. The caller cannot rely on the locks of a
-        # failed call.
+        # Remember if this call locked rows and then released them by rolling back. The caller believes that they are
+        # still locked, so a write in a later call could lose an update. A locking read sets ``wrote`` unless the call
+        # failed, in which case the caller cannot rely on its locks anyway.
         if wrote and self.rolled_back_locking_read:
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
@@ -254,7 +264,7 @@ class PostgresBranch(Branch):
             raise
 
     def _validation(self) -> list[str]:
-        """Return the statements that validate a serializable branch after its prepare (L17).
+        """Return statements that fail if data read by a prepared serializable branch has been overwritten (L17).
 
         They leave no transaction open on the connection.
         """

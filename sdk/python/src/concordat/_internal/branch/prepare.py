@@ -1,6 +1,8 @@
 """Finishes a branch's work by preparing it, committing it in one phase, or simply ending it if it only read.
 
-The database-specific SQL is in the subclasses of Branch.
+These functions run when a request has succeeded. They record a database error as a failure of the run instead of
+raising it, so that the request can then roll back all its branches. The database-specific SQL is in the subclasses of
+Branch.
 """
 
 import time
@@ -16,9 +18,12 @@ from .sqlerror import NOT_READY, READ_ONLY_SESSION, error_code, is_disconnection
 def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
     """Prepare the branch, or record a failure of the run.
 
-    Entering ``last_turn`` ends the local transactions and acquires the branch's lock.
+    ``last_turn`` is a context manager that ends any transactions that the application left open, and then holds the
+    branch's lock.
     """
     with _recording_failure(branch, "prepared"), last_turn:
+        # A service polls a "watched" branch to learn when to run its callbacks. That branch must be prepared even if it
+        # is empty, and the database must remember its outcome until the polling ends.
         if branch.connected and branch.watched and not branch.is_open:
             branch.begin(None)
         if branch.watched:

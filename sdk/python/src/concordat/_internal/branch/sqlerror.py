@@ -1,4 +1,8 @@
-"""Classifies database errors. Strings are PostgreSQL SQLSTATEs, and integers are MariaDB and MySQL error numbers."""
+"""Classifies database errors. Strings are PostgreSQL SQLSTATEs, and integers are MariaDB and MySQL error numbers.
+
+The main distinction is between conflicts, such as deadlocks, after which the whole transaction can be retried, and
+errors that a retry would not fix. SQLSTATEs that start with YC are raised by Concordat's own stored routines.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,8 @@ CONFLICTS: dict[object, str] = {
 }
 NOT_READY = ("YC002", 1644)  # MariaDB and MySQL drivers report every SIGNAL from a routine as 1644
 REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
-LISTS_SETTINGS = "YC006"  # not a failure: begin again, this time with remember_settings
+# Not a failure: the database has settings to monitor, so the branch must begin again and call remember_settings first.
+LISTS_SETTINGS = "YC006"
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000 means that the agent is settling the branch right now
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back

@@ -1,4 +1,10 @@
-"""The state of a run that a request shares with its branches."""
+"""The state of a run that a request shares with its branches.
+
+A *run* is one execution of the caller's transaction function, and a *request* is the part of it that one handler, or
+the function itself, performs. Raising an exception is not enough to stop a run from committing, because the application
+may catch it. Every failure is therefore also recorded here, and checked before further work and before the request
+*votes*, that is, finally declares whether it can commit.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +36,14 @@ class RunState:
         self.run = header.run
         self.keys = keys
         self.isolation = isolation
+        # The application declared that this work shares no rows with the run's other branches in the database.
         self.independent = False
+        # The advice to give if the run tries to open a second branch in the same database.
         self.second_call_advice = ""
-        self.in_caller = False  # this is the caller, which cannot share a branch with a service, even in a hold
-        self.reports_reads = False  # the run may continue after this request, so report protected reads (L3)
+        # True for the caller's transaction function, and False for a handler in a service.
+        self.in_caller = False
+        # Whether to fill in ``protected_reads``, which matters only if the run may write after this request.
+        self.reports_reads = False
         self.expires = time.monotonic() + header.timeout_ms / 1000
         self.timeout = Failure(RunTimeoutError, f"the run took longer than {limit}")
         self.mutex = threading.RLock()  # never held while waiting
@@ -41,7 +51,9 @@ class RunState:
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
         self.has_many_subtransactions = False
-        self.protected_reads: set[str] = set()  # participants in which a branch with protected reads has ended
+        # The databases that were read at an isolation level that prevents lost updates, in branches that have ended. A
+        # write by another branch would lack that protection, and must fail the run (L3).
+        self.protected_reads: set[str] = set()
         self.before_vote: list[Callable[[], object]] = []  # final checks, run only if the request would succeed
 
         self.failure: Failure | None = None

@@ -1,10 +1,16 @@
-"""The properties of a SQL statement that the scanner in ``localtx.sqltext`` derives from its text."""
+"""The properties of a SQL statement that the scanner in ``localtx.sqltext`` derives from its text.
+
+The library uses them to reject SQL that cannot run in a distributed transaction, and to track writes, locks and changed
+settings.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+# "control" begins, ends or resets a transaction, and "session" changes session state. "session-lock" takes a lock that
+# the library cannot keep until the global commit. "own-wait" sets its own limit on lock waits, as NOWAIT does.
 Trait = Literal["control", "notify", "session-lock", "advisory-lock", "advisory-unlock", "write", "session", "own-wait"]
 
 UNKNOWN: Final = "?"  # stands for a setting whose name or scope cannot be determined from the text
@@ -19,9 +25,11 @@ class Statement:
     session: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the session
     mentions_isolation: bool = False
     names_transaction_lock: bool = False  # the text acquires a transaction-level advisory lock in PostgreSQL
-    is_plain_read: bool = False  # PostgreSQL only; defined by sdk/testdata/plain-reads.json
+    # A PostgreSQL query that is very unlikely to have side effects, as defined by sdk/testdata/plain-reads.json.
+    is_plain_read: bool = False
 
-    # These are set only if the text is a single statement.
+    # These are set only if the text is a single statement. The outline consists of its lowercased words and symbols,
+    # each followed by a space, with "?" in place of literals, parameters and quoted names.
     outline: str = ""
     savepoint: tuple[str, str] | None = None  # the verb (savepoint, release or rollback) and the name
 

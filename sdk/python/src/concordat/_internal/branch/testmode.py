@@ -1,4 +1,8 @@
-"""The branch used in test mode, which is an ordinary transaction in any database."""
+"""The branch used in test mode, which is an ordinary transaction in any database.
+
+Test mode lets applications test their code without a cluster. If the test framework has already opened a transaction,
+as Django's TestCase does, the branch is a savepoint inside it, so the test's rollback still cleans up.
+"""
 
 from __future__ import annotations
 

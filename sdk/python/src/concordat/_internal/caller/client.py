@@ -1,4 +1,9 @@
-"""The public API for starting transactions: ``Client`` and the ``transaction`` decorator."""
+"""The public API for starting transactions: ``Client`` and the ``transaction`` decorator.
+
+``Client.run`` calls application code and retries it after a conflict; each execution is called a *run*.
+``Client.submit`` runs no application code, and instead sends the cluster a description of each participant's work (a
+*payload*).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release)."""
+"""Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release).
+
+A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and has
+the services' branches committed, while the caller commits its own. The hard case is a Submit that fails: it may have
+taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +50,18 @@ class Committer:
         return _outcome(id, await self._cluster.get(self._attempts.runtime, id, self._attempts.deadline))
 
     async def admit(self) -> tuple[str, str]:
-        """Wait until a run may start. Return the required id prefix, and the log index to send as ``since``."""
+        """Wait until the cluster has a leader. Return the required id prefix, and the current log index.
+
+        The run sends that index back as ``since``, to show that it began after that point in the log.
+        """
         status = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
         return status.body.get("id_prefix", ""), status.body["index"]
 
     async def await_unused(self, id: str) -> None:
-        """Return once an application-chosen id is known to be unused. Otherwise raise the other call's outcome."""
+        """Return once an application-chosen id is known to be unused.
+
+        If another transaction has used the id, raise the error that describes its outcome.
+        """
         deadline = max(self._attempts.deadline, time.monotonic() + 1)
         backoff, seen_undecided = Backoff(self._attempts.runtime, deadline), False
         while True:
@@ -169,7 +180,8 @@ class Committer:
             body |= {"receipts": run.receipts + own, "own_receipts": []}
             answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
 
-        # The application's next read must see the commit. A repeated Submit only waits for the agents (L7).
+        # The application's next read must see the commit. Sending the Submit again has no further effect, but waits
+        # until the agents have committed their branches (L7).
         if committed and not (settled and others_awaited):
             deadline = min(self._attempts.deadline, time.monotonic() + TRY_TIMEOUT)
             with suppress(ClusterError):  # the agents commit the rest later
@@ -203,7 +215,8 @@ class Committer:
             return error
 
         self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
-        self._cluster.doubt()  # the next run needs a new Status
+        # Make the next run fetch the cluster's current status.
+        self._cluster.doubt()
         conflict = ConflictError(str(error), error.id)
         conflict.__cause__ = error
         return RetryError(conflict)

@@ -1,4 +1,9 @@
-"""Chooses how long a run waits for locks (L5)."""
+"""Chooses how long a transaction's statements wait for locks (L5).
+
+A transaction that can be retried normally waits for about a second. If that wait times out, the library suspects a
+deadlock, and transactions with the same name temporarily use much shorter timeouts. Those timeouts grow with a
+transaction's age, so that an older transaction wins in the end.
+"""
 
 import random
 import time

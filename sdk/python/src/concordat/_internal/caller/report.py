@@ -1,4 +1,9 @@
-"""The diagnostics that ``concordat tx list``, the console and the trace span show for a transaction (L14)."""
+"""The diagnostics that ``concordat tx list``, the console and the trace span show for a transaction (L14).
+
+A report gives the transaction's name, duration, number of retries and most recent failure. It normally travels with the
+commit request. A transaction that rolls back before requesting a commit sends its report separately, together with its
+most recent calls.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Runs the caller's transaction function, and retries it after a conflict (L5)."""
+"""Runs the caller's transaction function, and retries it after a conflict (L5).
+
+Each execution of the function is called a *run*. This module handles what spans all the runs: the deadline, the
+backoff, the tracing span, and the choice of exception to raise. In particular, if a signal or a cancellation interrupts
+a commit, the application must learn that the transaction may have committed.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +70,11 @@ def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error
 
 
 def _is_repeated_call(run: Run, failure: Failure) -> bool:
-    """Return whether a service saw a second call although the caller knows of no first, suggesting a proxy retry."""
+    """Return whether a proxy probably delivered the same call twice, in which case a new run may succeed.
+
+    The sign is that a service found its database already in use by this run, although the caller knows of no earlier
+    call that used it.
+    """
     knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.state.protected_reads)
     return failure.kind is SecondCallError and not knows_first_call
 
@@ -80,7 +89,8 @@ class Transaction:
         self._keys = keys
         self._deadlocks = deadlocks
         self._chosen_id = attempts.options.id
-        self._outer_context = context.get()  # saved because an exception from a signal handler can interrupt Bound
+        # A signal handler can raise before ``with Bound(...)`` has restored the context, so keep a copy to restore.
+        self._outer_context = context.get()
 
         self._repeated_calls = 0
         self._last_error: Error | None = None

@@ -1,4 +1,9 @@
-"""One run of the caller's function (L5)."""
+"""One execution of the caller's transaction function, called a *run* (L5).
+
+A Run collects branches, calls and callbacks, just like a request in a service. In addition, it chooses the timeouts
+that all services will use, and accepts payloads for the cluster to deliver. If the caller allows it, a run that used
+only one database commits there directly, without a prepare (a *one-phase commit*).
+"""
 
 from __future__ import annotations
 
@@ -87,7 +92,8 @@ class Run(Request):
         self.payloads: list[Json] = []
         self.cancelled = False
 
-        # Only the cluster's log makes a chosen id an idempotency key, and only a prepared branch can be validated.
+        # An id chosen by the application works as an idempotency key only if the cluster logs the commit. A
+        # serializable run needs the prepare, because that is when its reads are checked for conflicts.
         needs_two_phases = options.id is not None or options.serializable
         self._allows_one_phase = options.one_phase_commit and not needs_two_phases and not self.in_test_mode
 
@@ -126,7 +132,11 @@ class Run(Request):
         self.payloads.append(payload_branch(participant, payload))
 
     def identity(self) -> Json:
-        """Return the fields common to Submit and Release. "held" tells the agents to terminate any lost holds."""
+        """Return the fields that identify the run in a request to commit it (Submit) or roll it back (Release).
+
+        "held" means that services may have kept branches open between calls, and tells the agents to terminate any that
+        remain.
+        """
         return {"run": self.header.run, "since": self.since, **({} if self.tickets is None else {"held": True})}
 
 

@@ -1,4 +1,9 @@
-"""The caller in test mode, which needs no cluster (L13)."""
+"""The caller in test mode, which needs no cluster (L13).
+
+When the transaction function succeeds, its database transactions are simply committed one after another. Payloads are
+recorded for the test to inspect, instead of being sent to participants. Committed ids are remembered, so that
+idempotency keys still work.
+"""
 
 from __future__ import annotations
 

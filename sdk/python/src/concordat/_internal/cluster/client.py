@@ -1,5 +1,9 @@
 """Sends requests such as Submit and Release to the cluster, with node discovery and automatic resending.
 
+Submit asks the cluster to commit a transaction, and Release to roll it back. To choose a node, the client asks every
+node for its Status, which names the current leader. It caches the best response for 10 seconds, or until a request to
+that node fails.
+
 Each transmission of a request is called a *try*. A failed try is *unanswered* if it may still have taken effect.
 """
 
@@ -27,7 +31,9 @@ TRY_TIMEOUT = 5.0
 class Tries:
     """Accumulates what is known about the failed tries of one request."""
 
-    stop_runs: bool = False  # input: block new runs while this request is unanswered (L8)
+    # Set by the sender to make new transactions wait while this request is unanswered. They would otherwise acquire
+    # locks, and then probably get no decision either (L8).
+    stop_runs: bool = False
     # A failed try got as far as connecting to a node.
     sent: bool = False
     # A failed try may have taken effect.
@@ -52,7 +58,7 @@ class Cluster:
         self._doubted, self._failed = time.monotonic(), failed
 
     async def admit(self, runtime: Runtime, deadline: float) -> Status:
-        """Wait until a new run may start. Without a leader, its prepared branches would only hold locks (L8)."""
+        """Wait for a leader before a transaction starts, since it would otherwise hold locks with no decision (L8)."""
         if not self.nodes:
             raise ClusterError(
                 "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "

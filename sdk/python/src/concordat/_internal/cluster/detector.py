@@ -1,8 +1,9 @@
 """Detects a failover while requests to the cluster are in flight. See docs/design/libraries/cluster.md.
 
-A machine that dies does not close its connections. A request to it would wait for the full timeout, while the run holds
-its locks. Slowness alone does not prove a failure, however, because a Submit may be waiting for a participant's vote.
-The detector therefore probes all nodes while a request is slow.
+A machine that dies does not close its connections. A request to it would wait for the full timeout, while the
+transaction holds its locks. Slowness alone does not prove a failure, however, because a commit request may be waiting
+for a participant's vote. While a request is slow, the detector therefore polls every node for its Status, which names
+the current leader.
 """
 
 from __future__ import annotations

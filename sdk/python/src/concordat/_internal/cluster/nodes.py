@@ -1,4 +1,9 @@
-"""The HTTP transport to the individual nodes of the cluster."""
+"""The HTTP transport to the individual nodes of the cluster.
+
+A Node keeps idle connections to one URL, and sends each request exactly once (a *try*). The ``client`` module decides
+whether to resend. It must know whether a failed request can have reached the node, because a commit request may take
+effect even if its response is lost.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,11 @@ STATUS_TIMEOUT = 1.0
 
 
 class TryError(Exception):
-    """A single request to a node failed. ``status`` is the HTTP status, or 0 if there was no response."""
+    """A single request to a node failed. ``status`` is the HTTP status, or 0 if there was no response.
+
+    ``sent`` means that a connection was established, ``unanswered`` that the request may have taken effect, and
+    ``repeatable`` that it should be resent.
+    """
 
     def __init__(self, message: str, *, sent: bool = True, status: int = 0, details: Json | None = None) -> None:
         self.details = details or {}
@@ -37,7 +46,7 @@ class TryError(Exception):
         self.sent = sent
         self.unanswered = sent and self.details.get("rejected") != "true"
 
-        # An error without an action comes from the network or a proxy.
+        # A node's error response says what to do next. Without that field, the error came from the network or a proxy.
         action = self.details.get("action")
         self.repeatable = action == "RESEND" if action else status in (0, 429, 502, 503, 504)
 
@@ -166,6 +175,7 @@ class Node:
 
 
 def _verify_role(sock: socket.socket) -> None:
+    """Reject a server whose certificate belongs to a client or participant, since the same CA signs those too."""
     certificate: Any = sock.getpeercert() if isinstance(sock, ssl.SSLSocket) else {}
     for kind, name in certificate.get("subjectAltName", ()):
         parts = name.split("/")

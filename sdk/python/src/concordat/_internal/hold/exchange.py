@@ -1,4 +1,10 @@
-"""Delivers an HTTP request within a run, resending it if it reaches the wrong replica (H4) or a busy one (H7)."""
+"""Delivers an HTTP request within a run, resending it if it reaches the wrong replica (H4) or a busy one (H7).
+
+A service may be keeping the run's database transaction open from an earlier call (a *hold*). Only one replica has that
+connection, and the request identifies it with a *ticket* from the earlier response. Any other replica responds with
+status 421, which counts as a *miss*. A replica that is stopping or has no free thread responds with 429. No handler has
+run in either case, so it is safe to resend the request.
+"""
 
 from __future__ import annotations
 
@@ -84,12 +90,16 @@ def _is_outage(answer: Answer[Any]) -> bool:
 
 
 class UndeliverableError(Exception):
+    """No replica accepted the request, and the library has stopped resending it."""
+
     def __init__(self, failure: Failure) -> None:
         self.failure = failure
 
 
 @dataclass(frozen=True)
 class Exchange:
+    """One HTTP request, together with the adapter's function for sending it."""
+
     runtime: Runtime  # the HTTP client's runtime, which may differ from the request's
     method: str
     url: str

@@ -1,5 +1,9 @@
 """A hold: the branches that a service keeps open between the calls of one run (H3 and H6).
 
+The hold records each completed call as a *step*. The response carries the step's name in a *ticket*, which the next
+call presents. An older ticket means that the sender never accepted the newer steps, so they are rolled back. If the
+handlers call further services, those begin *downstream* holds, which end together with this one.
+
 Each branch is owned either by the hold or by the current request, which takes it over on first use. Every transfer
 creates a new Branch object, so that sessions and cursors left over from an earlier handler cannot reach the connection.
 """
@@ -142,7 +146,8 @@ class Hold:
     def drop(self, state: RunState) -> HeldWork:
         """Transfer all held work to the request that will roll it back.
 
-        That request must report the protected reads, and then call ``end``.
+        That request must call ``end``. It must also tell the caller which databases the hold has read, if a later write
+        there could lose an update; see ``Branch.note_protected_reads``.
         """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
@@ -209,8 +214,9 @@ class Hold:
     async def forget(self, count: int) -> None:
         """Discard all but the first ``count`` steps, and drop the downstream holds that the discarded steps began.
 
-        As long as one step remains, all branches stay open and keep their snapshots. An intermediate service may have
-        turned a discarded step's reads into a 404, and the caller may rely on that result.
+        As long as one step remains, all branches stay open and keep their snapshots, because the caller may still rely
+        on what a discarded step read. For example, a service between the caller and this one may have turned the result
+        into a 404.
         """
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
@@ -239,8 +245,8 @@ class Hold:
         if abandon := self._abandon:
             await abandon(lost_hold(_ENDED))
         else:
-            # Release the reserved thread only if no handler is running. A running handler gets here later, through
-            # leave.
+            # Each hold reserves one of the server's threads. Release it only if no handler is running; otherwise
+            # ``leave`` calls this method again when the handler has finished.
             self._on_end(self)
         await self.forget(0)
 

@@ -1,4 +1,10 @@
-"""The registry of one service's holds in one process (H4)."""
+"""The registry of one service's holds in one process (H4).
+
+A *hold* is a set of database transactions that a service keeps open between the calls of one run. Each response carries
+a *ticket*, which names this process and the call just completed (the *step*). The next call presents the ticket, and
+the registry finds the hold. The registry also tracks the service's background callbacks, so that a graceful shutdown
+can wait for them.
+"""
 
 from __future__ import annotations
 

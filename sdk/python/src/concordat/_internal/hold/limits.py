@@ -1,4 +1,9 @@
-"""Limits holds, so that threads and connections remain available for other requests (H7)."""
+"""Limits holds, so that threads and connections remain available for other requests (H7).
+
+A *hold* keeps a database transaction open between calls. It occupies a pooled connection and keeps its row locks for
+all that time, and it needs a free server thread for its next call. Without limits, holds could exhaust the pool, or
+deadlock with the requests that wait for their locks.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ class ThreadBudget:
         return admitted
 
     def admit_request(self, key: object, threads: float, other_worker_holds: bool) -> bool:
+        """Admit a request that is not part of a hold. The limit applies only while this or another worker has holds."""
         with self._mutex:
             if admitted := self._has_room(threads) or not (self._holds or other_worker_holds):
                 self._requests.add(key)

@@ -1,4 +1,8 @@
-"""Callbacks that wait for the outcome of a run. A request collects them, and a hold keeps them between calls (L7)."""
+"""Callbacks that wait for the outcome of a distributed transaction (L7).
+
+A request collects the callbacks that its handler registers. If the service keeps its work open for further calls (a
+*hold*), the hold stores them until that work is prepared or rolled back.
+"""
 
 from __future__ import annotations
 

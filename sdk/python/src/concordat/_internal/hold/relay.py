@@ -1,5 +1,8 @@
 """Forwards a request to the worker process that owns its hold (H4).
 
+When a service keeps a database transaction open between calls (a *hold*), every later call must reach the process that
+has the connection (the *holder*).
+
 gunicorn and uvicorn workers share one port, so a load balancer cannot choose among them. Each worker that owns holds
 therefore also listens on a Unix socket. The socket's name is a hash of the service and the address on which the request
 arrived, followed by the holder's name. As a result, a request is never forwarded to a different service, even one with

@@ -1,4 +1,13 @@
-"""The sender's view of a hold in another service. The request that began a hold must prepare or drop it (H5)."""
+"""Ends the holds that this process's calls have begun in other services (H5).
+
+A service with a *hold* leaves its database transaction open for further calls, and responds with a *ticket* that
+identifies the work so far. After the last call, the library sends the service an OPTIONS request with the latest
+tickets, and gets back receipts for the prepared branches. After a failure, a similar request *drops* the hold, which
+rolls it back.
+
+A dropped hold may have made *protected reads*, at an isolation level that prevents lost updates. That guarantee ends
+with the rollback, so the service reports the databases concerned, and the run must not write to them afterwards.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +103,7 @@ class RemoteHold:
 
 
 async def drop_and_continue(state: RunState, holds: list[RemoteHold], runtime: Runtime) -> None:
-    """Drop holds while the run continues, and record their protected reads, on which the run may rely.
+    """Drop holds in a run that will continue, and record the databases in which they made protected reads.
 
     Each hold is removed from the list. Stop early if the run fails.
     """

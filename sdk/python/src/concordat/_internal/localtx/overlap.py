@@ -1,5 +1,8 @@
 """Schedules overlapping local transactions on a branch's single connection (L1).
 
+A *local* transaction is one that the application begins itself. It appears to have its own connection, but is really a
+savepoint in the branch, the request's one real transaction in that database.
+
 Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore only
 one of them, the *current* transaction, has savepoints. For example, with two open transactions A and B:
 
@@ -42,7 +45,7 @@ def _can_run_beside(statement: Statement) -> bool:
 
 @dataclass
 class _History:
-    """The state that carries over from one call to the next on a held branch."""
+    """The state that carries over to the next call, if the branch is *held* open for several calls."""
 
     shared_reads: SharedReads = field(default_factory=SharedReads)
     snapshot: Snapshot = field(default_factory=Snapshot)
@@ -69,7 +72,7 @@ class Scheduler:
         return Scheduler(self.branch.hand_over(state, step), self._history)
 
     def note_exposed_driver(self) -> None:
-        """Stop sharing savepoints, because the application can now bypass the library.
+        """Stop consecutive reads from sharing a savepoint, because the application now has the raw connection.
 
         Rolling back a failed read could otherwise undo a lock or a setting that the library never saw.
         """
@@ -140,7 +143,7 @@ class Scheduler:
         wrote = self.branch.end_call(self.last_turn(succeeded), succeeded)
 
         # This call may have written, for example through a view, and the database also remembers rolled-back writes.
-        # Neither must be blamed on the reads of a later call.
+        # Record that now, or SharedReads would attribute those writes to a SELECT in a later call.
         if wrote or not succeeded:
             self._history.shared_reads.note_doubt()
         return wrote

@@ -1,7 +1,9 @@
 """Maps local transactions to savepoints: a commit releases the savepoint, and a rollback returns to it (L1).
 
-Only one local transaction at a time, the *current* one, has savepoints in the database. The ``overlap`` module decides
-which transaction that is.
+A *local* transaction is one that the application begins itself, inside the request's one real transaction (the branch).
+Only one at a time, the *current* one, has savepoints in the database, and the ``overlap`` module decides which. A
+transaction that has not written can be *suspended*: its savepoints are released so that another can use the connection,
+and are set again when it resumes.
 """
 
 from __future__ import annotations
@@ -87,7 +89,8 @@ class Savepoints:
     def note_silent_rollback(self, transaction: LocalTransaction, to: Savepoint | None = None) -> None:
         """Handle a rollback that the application believes is a commit.
 
-        If it discards writes, the rest of the run must not commit without them.
+        For example, PostgreSQL turns COMMIT into a rollback if the application has ignored an earlier error. If that
+        discards writes, the rest of the run must not commit without them.
         """
         if transaction.kept_writes > (to.earlier_writes if to else 0):
             # Defer the failure, so that a request that fails anyway reports its own error.
@@ -152,6 +155,8 @@ class Savepoints:
             return
         self._shared.release(self._branch)
 
+        # MariaDB and MySQL detect writes by comparing the session's row counters. Reading them costs a round trip, so
+        # take a baseline only if ``has_written`` may be called for this transaction.
         may_be_asked = transaction.scope or transaction.read_only or len(self.open) > 1
         if may_be_asked and not transaction.wrote:
             transaction.counters = self._branch.write_counters()
@@ -213,8 +218,9 @@ class Savepoints:
     def _roll_back(self, transaction: LocalTransaction) -> None:
         if transaction.scope and transaction.scope.has_branches:
             with suppress(Exception):  # an error here has already marked the branch as broken
-                # Update ``transaction.wrote`` while that is still possible. Closing a session that only read does not
-                # invalidate the calls made inside it.
+                # Other services wrote during this transaction, so its rollback normally fails the run. Closing a
+                # SQLAlchemy session that only read is exempt, so update ``transaction.wrote`` while the database can
+                # still tell.
                 self.has_written(transaction)
 
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted

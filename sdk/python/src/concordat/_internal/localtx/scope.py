@@ -1,4 +1,9 @@
-"""Tracks which local transactions enclose an outgoing call or the registration of a callback."""
+"""Tracks which local transactions enclose an outgoing call or the registration of a callback.
+
+Suppose a handler begins its own (*local*) transaction, calls a service that writes, and then rolls back. The rollback
+cannot undo the service's write, so the whole distributed transaction must fail. Similarly, an ``after_commit`` callback
+that was registered inside the local transaction must not run.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,8 @@ class Scope:
         """Open and enter the scope. It stays in the request's ``open_scopes`` until ``close`` is called."""
         self._open_scopes = open_scopes
         self.rolled_back = False
-        self.has_branches = False  # inside this scope, a call returned receipts or a payload was added
+        # True if, while this scope was open, a called service wrote or a payload was added.
+        self.has_branches = False
         open_scopes.add(self)
         self.enter()
 

@@ -1,5 +1,8 @@
 """Prevents database settings from leaking between local transactions, or between checkouts.
 
+All the connections that a request checks out from a pool share one database session, and the application's own
+(*local*) transactions are savepoints in it. A setting such as a tenant id could therefore affect the wrong work.
+
 PostgreSQL keeps a SET LOCAL in effect after its savepoint is released, so the next local transaction would inherit it.
 Stored routines restore such settings. They also check the settings that an administrator has listed, to detect changes
 made by stored functions. A branch that needs neither skips the routines; see ``Branch.tracks_settings``.
@@ -52,7 +55,8 @@ class Settings:
             savepoint.changed_settings = True
 
         transaction.saved_settings |= bool(local)
-        # Session-level changes need saving only in a hold, where they are undone before the next call.
+        # Session-level changes need saving only if the branch stays open for further calls, which must not inherit
+        # them.
         if local or self._branch.step is not None:
             self._branch.save_settings(statement)
 
@@ -62,6 +66,7 @@ class Settings:
         self._unknown_settings |= transaction.unknown_settings
 
     def suspend(self, transaction: LocalTransaction) -> None:
+        """Set a transaction's local settings aside while another transaction uses the connection."""
         if transaction.scope:
             transaction.suspended_settings = self._branch.suspend_settings()
         else:  # an autocommit statement never resumes, but its settings must still be checked

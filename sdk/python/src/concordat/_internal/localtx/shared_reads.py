@@ -1,9 +1,12 @@
 """Lets consecutive autocommit reads share one PostgreSQL savepoint, until the branch first writes.
 
-A savepoint for every read would cost an extra round trip each. Sharing carries a risk, however: a plain read can still
-write, for example through a view. If a later read fails, rolling back the shared savepoint undoes a write that the
-application believes is committed. Only the database can rule that out, and only while the branch has made no other
-writes.
+Every autocommit statement needs a savepoint, because an error would otherwise abort the whole branch. Each savepoint
+costs a round trip, so *plain reads* share one. A plain read is a query that takes no row locks and calls only
+well-known built-in functions.
+
+Sharing carries a risk, however: a plain read can still write, for example through a view. If a later read fails,
+rolling back the shared savepoint undoes a write that the application believes is committed. Only the database can rule
+that out, and only while the branch has made no other writes.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ class SharedReads:
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:
-            # The error in check_rollback tells users to move a read that writes into a local transaction.
+            # Assume that any local transaction may write. The error in check_rollback advises users to put a SELECT
+            # with side effects in a transaction, and that write must not be attributed to later plain reads.
             self.note_doubt()
 
     def note_doubt(self) -> None:

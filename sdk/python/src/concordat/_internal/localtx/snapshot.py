@@ -1,4 +1,9 @@
-"""Prevents a local transaction in MariaDB or MySQL from silently inheriting an earlier transaction's snapshot."""
+"""Prevents a local transaction in MariaDB or MySQL from silently inheriting an earlier transaction's snapshot.
+
+The application's own (*local*) transactions would normally get a snapshot each. Inside a distributed transaction, they
+are savepoints in one real transaction, the branch, and so share its snapshot. A later local transaction could then miss
+rows that it would normally see.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The state that the library keeps for each of the application's connections, transactions and savepoints."""
+"""The state that the library keeps for each of the application's connections, transactions and savepoints.
+
+Inside a distributed transaction, the application's own (*local*) transactions are emulated with savepoints on one
+shared connection. The database no longer isolates them from each other, so the library records what each has done, in
+order to detect when they would interfere. A transaction that has not written may be *suspended*, which releases its
+savepoints while another one uses the connection.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +67,8 @@ class LocalTransaction:
     wrote: bool = False  # known or assumed to have written; if False, the database must be asked
     counters: object = None  # the baseline to pass to Branch.has_written
     sent_write: bool = False  # one of its statements looked like a write
-    shares_savepoint: bool = False  # this is a plain read, which leaves its savepoint open for the next read
+    # True for a simple autocommit SELECT, which leaves its savepoint open for the next one.
+    shares_savepoint: bool = False
     aborted: bool = False  # the database refuses statements until a rollback
 
     # Sequence numbers of statements within the branch, or 0 if there has been no such statement.

@@ -1,8 +1,12 @@
-"""Describes the server to the hold machinery: its thread count, and how its workers can forward a request.
+"""Collects what the library needs to know about an incoming request and the WSGI or ASGI server that received it.
 
-WSGI does not expose the number of threads, so the application must declare it. Neither WSGI nor ASGI reveals which
-middleware has already run, so the call stack is inspected to decide whether forwarding is safe. If it is not, the
-sender resends the request until it reaches the right worker.
+The server matters when a service keeps a database transaction open between calls (a *hold*). First, a thread must stay
+free for the next call, so the library needs the number of threads. WSGI does not expose that number, and the
+application must declare it.
+
+Second, a call that reaches the wrong worker process should be forwarded to the one with the open transaction. That is
+safe only if no application middleware has already run. Neither WSGI nor ASGI reveals this, so the call stack is
+inspected. If forwarding is unsafe, the sender resends the request until it reaches the right worker.
 """
 
 from __future__ import annotations
@@ -68,7 +72,7 @@ class Arrival:
     threads: float | None = None
     """How many handlers this process can run concurrently, or math.inf for no limit.
 
-    If this is None, the service can hold only if its ``threads`` option is set.
+    If this is None, the service supports holds only if its ``threads`` option is set.
     """
     service_name: str = ""
     """The framework's name for the application, if it has one."""
@@ -139,6 +143,7 @@ def _calling_packages() -> Iterator[str]:
 
 
 def _is_outermost() -> bool:
+    """Return whether only packages in _NEUTRAL_PACKAGES stand between the server and our middleware."""
     outer = next((package for package in _calling_packages() if package not in _NEUTRAL_PACKAGES), None)
     return outer is None or outer in _SERVER_PACKAGES
 

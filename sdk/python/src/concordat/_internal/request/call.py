@@ -1,4 +1,10 @@
-"""The logic of an outgoing call that is common to all HTTP clients."""
+"""The logic of an outgoing call that is common to all HTTP clients.
+
+A call carries a signed transaction header, and the response header lists the service's work. *Receipts* identify
+branches that the service has prepared. *Tickets* identify holds, which are branches that it keeps open for further
+calls. If the call succeeds, both are added to the current request. If it fails, the receipts are discarded, so that the
+call's writes never commit.
+"""
 
 from __future__ import annotations
 
@@ -270,7 +276,8 @@ class OutgoingCall:
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
-            # These receipts prove that the application made the first call, so a retry would fail in the same way.
+            # The run has used the same database twice. If an earlier hop of this redirect chain was the first use,
+            # keeping its receipts tells the retry loop that no proxy is to blame, and that a retry would fail too.
             self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:
@@ -278,7 +285,7 @@ class OutgoingCall:
         return failure
 
     def _second_call_advice(self, second: LoggedCall, participant: str) -> str:
-        """Return advice for a second-call failure, from the sender or the service, whichever knows more about it."""
+        """Return advice for a run that used one database twice. Use the service's advice if it knows more."""
         request = self._request
         advice = request.call_log.advice_after_second_call(
             second,
@@ -300,7 +307,8 @@ class OutgoingCall:
     ) -> Failure | None:
         """Add a response's receipts and tickets to the call's work."""
         if answer.status >= 400:
-            if outcome and outcome.read_only and sent is not None:  # even a 404 is based on reads that must be kept
+            # Keep a read-only hold even after an error, because the caller may base a write on a result such as 404.
+            if outcome and outcome.read_only and sent is not None:
                 self._add_tickets(exchange, outcome.tickets, sent)
             return None
         if not outcome and answer.status in REDIRECTS_WITHOUT_EFFECT:
@@ -322,7 +330,8 @@ class OutgoingCall:
         return None
 
     def _add_tickets(self, exchange: Exchange, tickets: Tickets, sent: Tickets) -> None:
-        first = next(iter(tickets), None)  # a service that holds lists its own ticket first
+        # The responding service lists its own ticket first. Any others belong to services that it called.
+        first = next(iter(tickets), None)
         if first and first not in sent:
             self._work.holds.append(RemoteHold(first, tickets[first], exchange))
         self._work.tickets |= tickets

@@ -1,4 +1,9 @@
-"""``after_commit`` and ``after_rollback``, both inside and outside a distributed transaction (L7)."""
+"""``after_commit`` and ``after_rollback``, both inside and outside a distributed transaction (L7).
+
+Side effects such as email must wait for the *global* commit, because the application's own (*local*) commits can still
+be undone until then. The same code may also run without a distributed transaction, in which case its callbacks wait for
+the ORM's ordinary transaction. A *run* is one execution of the caller's transaction function.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Access to the current request, and the public functions that query or control its transaction."""
+"""Access to the current request, and the public functions that query or control its transaction.
+
+The functions find the request through a context variable, so they work both in a caller's transaction function and in a
+service's handler. A *run* is one execution of the transaction function; every retry is a new run.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def require_request(what: str) -> Request:
 
 
 def check_strict() -> None:
-    """Raise unless the running code is part of a run or is marked as outside work."""
+    """Enforce a pool's ``strict`` option: raise unless the code is in a transaction or inside ``outside()``."""
     if context.get() is None:
         raise NoTransactionError(
             "this database is strict, and the work is outside a transaction: give a thread its context with "

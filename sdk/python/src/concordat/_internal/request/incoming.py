@@ -1,4 +1,12 @@
-"""The life cycle of an incoming request that has joined a transaction, from its handler to its response (L2)."""
+"""The life cycle of an incoming request that has joined a transaction, from its handler to its response (L2).
+
+Normally a successful request is prepared, and the response header lists the receipts that prove it. A failed request is
+rolled back. If the caller asked for a *hold*, the database transactions stay open for further calls instead. The hold
+records this call as a *step*, and the header carries a *ticket* that the next call presents to continue from it.
+
+A service is never told the outcome. If the handler registered callbacks, the service polls the database for the outcome
+of one prepared branch, the *watched* branch.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +140,8 @@ class IncomingRequest:
                     )
                 watched = self._check_success(status) if succeeded else None
 
-                # A handler that raised gets no receipt, so in a serializable run its reads cannot be validated.
+                # The handler raised, so its branches must not be prepared. A serializable run would prepare even
+                # read-only branches, so end the request as a failure.
                 loses_reads = self._exception is not None and request.header.serializable and not request.hold
                 outcome = await self._settle(succeeded and not loses_reads, watched)
 
@@ -215,6 +224,7 @@ class IncomingRequest:
         request = self._request
         used = [branch for branch in request.branches if branch.connected]
 
+        # A handler that was expected to write but used no database and made no call may have bypassed the library.
         has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
         if has_no_work and self._expects_work:
             if has_wrapped.is_set():  # this may be legitimate, for example after a cache hit
@@ -265,7 +275,8 @@ class IncomingRequest:
             if outcome == "expired":  # the database's clock keeps running even if this machine is suspended
                 break
 
-            # "absent" proves a rollback only before the deadline. After it, a commit's marker may have been deleted.
+            # The database recognizes a commit by the branch's marker row. "absent" proves a rollback only before the
+            # deadline, because the row may be deleted afterwards.
             if outcome == "committed" or (outcome == "absent" and time.monotonic() < marker_ends):
                 await request.run_callbacks(committed=outcome == "committed")
                 return

@@ -1,4 +1,13 @@
-"""A request: the work of one handler, or of one run of a caller's function."""
+"""A request: the work of one handler, or of one run of a caller's function.
+
+A request opens one database transaction (a *branch*) per pool. It normally ends with ``vote``, which prepares the
+branches and obtains a *receipt* for each. If the caller asked for a *hold*, a service ends with ``suspend`` instead,
+which leaves the branches open for the next call. The hold records the call as a *step*, and the response carries a
+*ticket* that the next call presents to continue from that step.
+
+A request also collects the receipts and tickets that its own calls return. Before the transaction can commit, every
+hold must be prepared, which exchanges its ticket for receipts.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +70,8 @@ class Request:
         self.id = header.id
         self.state = RunState(runtime, header, keys, isolation, limit)
         self.state.in_caller = self.is_caller
-        # A serializable run need not report protected reads, because it cannot commit if any read has ended early.
+        # A service tells its caller where it has read, for ``check_protected_reads``. A serializable run does not need
+        # this, because it cannot commit at all if a branch that read has ended early.
         self.state.reports_reads = not self.is_caller and header.end != "prepare" and not header.serializable
 
         self.schedulers: dict[Database, Scheduler] = {}  # one for each branch
@@ -70,7 +80,9 @@ class Request:
         self.call_log = CallLog()
         self.calls_in_progress = 0
         self.wrote_elsewhere = False
-        self.has_unvalidated_reads = False  # some outgoing call's reads will not be validated (L17)
+        # True if some outgoing call's reads cannot be checked for serialization conflicts, for example because the
+        # service rolled back (L17).
+        self.has_unvalidated_reads = False
 
         self.hold: Hold | None = None  # the hold that keeps this request's branches for the next call
         self.tickets = None if header.tickets is None else dict(header.tickets)  # sent with outgoing calls
@@ -136,12 +148,17 @@ class Request:
                     )
 
     def check_protected_reads(self) -> Failure | None:
-        """Fail a run that reads in one database transaction and writes in another: it could lose an update (L3)."""
+        """Fail a run that reads in one database transaction and writes in another: it could lose an update (L3).
+
+        This applies only to *protected* reads, made at an isolation level that promises to prevent lost updates.
+        """
         participants = self.state.protected_reads.intersection(map(participant_of, self.all_receipts()))
         if not participants:
             return None
 
         advice = self.call_log.advice_after_protected_read(min(participants))
+        # With holds, the read and the write would normally share a transaction. But if A calls B and A then fails, B's
+        # hold may be rolled back, so that the next call to B begins a new transaction.
         if self.header.tickets is not None:
             advice = (
                 "a failed call may have ended the hold of a service behind it, so run the whole transaction again "
@@ -157,7 +174,7 @@ class Request:
         return failure
 
     def note_branches(self, scopes: Iterable[Scope]) -> None:
-        """Record that work was done in other databases, which rolling back these scopes would not undo."""
+        """Record a write by a service or payload, which rolling back the enclosing local transactions cannot undo."""
         with self.state.mutex:
             self.wrote_elsewhere = True
             for scope in scopes:
@@ -224,8 +241,8 @@ class Request:
     async def suspend(self, hold: Hold, succeeded: bool) -> tuple[str | None, Tickets, bool]:
         """End the request, and hand its branches over to the hold.
 
-        A failed request is held too, but without its writes. For example, a caller may create a resource because a GET
-        returned 404, so the read behind that 404 must stay protected.
+        A failed request's writes are undone, but its branches stay open too. For example, a caller may create a
+        resource because a GET returned 404, and that read and the later write must share one database transaction.
 
         Returns:
             The step's name (None if there is nothing to hold), the downstream tickets to pass on, and whether the
@@ -286,7 +303,8 @@ class Request:
         if not self.state.failure:
             prepare(branch, self.schedulers[branch.database].last_turn())
 
-        # Roll back right away. Another branch's validation may be waiting for a run that this branch blocks (L17).
+        # Roll back right away. Another branch's serialization check may be waiting for a transaction that this branch
+        # blocks (L17).
         if self.state.failure and self.header.serializable:
             branch.end(commit=False)
 

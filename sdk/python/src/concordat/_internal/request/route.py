@@ -1,4 +1,8 @@
-"""The middleware's service-wide and per-route options (L11)."""
+"""The middleware's service-wide and per-route options (L11).
+
+A caller that includes a route in its transaction decides whether the route's writes commit, so each route must opt in.
+Several options concern *holds*, in which the service keeps its database transaction open between calls.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class ServiceOptions(Route, total=False):
     max_timeout: float
     """How long a request may hold locks, in seconds. The default and the maximum are 60."""
     service_name: str
-    """The name that identifies this service in hold tickets: 1 to 64 characters from [A-Za-z0-9._-].
+    """The name under which callers track this service's holds: 1 to 64 characters from [A-Za-z0-9._-].
 
     It must be the same in all replicas, and unique among services. It defaults to the FastAPI title (if set), the Flask
     application's name, or the package of Django's ROOT_URLCONF.
@@ -98,6 +102,10 @@ class RouteEntry:
         self._warnings = Warnings()
 
     def should_work(self, method: str) -> bool:
+        """Return whether a successful request is expected to use a database or call a service.
+
+        If such a request does neither, its handler may have bypassed the transaction.
+        """
         return self.incoming == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
 
     def warn(self, method: str, path: str, warning: str, pattern: str, id: str) -> None:

@@ -1,6 +1,12 @@
-"""Decides whether an incoming request joins a transaction, is rejected, or is forwarded to its holder.
+"""Decides what happens to an incoming request before its handler runs (L11, H1, H4 and H7).
 
-This happens before the handler runs. See L11, H1, H4 and H7.
+Depending on the signed transaction header and the route's options, the request joins its caller's transaction, runs as
+an ordinary request, or is rejected.
+
+The caller may ask for a *hold*, in which the service keeps its database transaction open between calls. Later calls
+then carry a *ticket*, which names the process with the open connection (the *holder*) and the previous call (the
+*step*). Any other process forwards the call or asks the sender to resend it. A final OPTIONS request either prepares
+the hold or *drops* it, which rolls it back.
 """
 
 from __future__ import annotations
@@ -284,7 +290,9 @@ class _Admission:
                     "this service has max holds 0: raise its option max_holds. If another service or the caller uses "
                     f"the same database, that does not help: {INDEPENDENT_CALLS}"
                 )
-            if ticket == BUSY:  # the hold is occupied by the request that is waiting for this call
+            # A call cycle: this service called another, which is now calling back. The first request still occupies the
+            # hold, so waiting for the hold would deadlock.
+            if ticket == BUSY:
                 return await self._without_hold(
                     f"this is a call-back to {name}, which is waiting for it and cannot share its transaction. Pass "
                     f"the data with the call, or call after the response. Otherwise: {INDEPENDENT_CALLS}"
@@ -314,6 +322,7 @@ class _Admission:
         return IncomingRequest(request, self.signature, self.expects_work, self.warn, self.holder, span)
 
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
+        """Admit a request that is prepared when it ends. ``advice`` is shown if the run already uses its database."""
         worker = self.arrival._worker
         must_pass_calls = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
         if not self.holder.budget.admit_request(self.signature, self._threads, must_pass_calls):
@@ -410,8 +419,8 @@ class _Admission:
                 421, "another replica holds the work of this transaction: send the request again", elsewhere
             )
 
-        # Forwarding blocks this thread while the holder's handler waits for locks, so it counts against the budget. A
-        # request that ends a hold is exempt, because it leads to locks being released.
+        # Forwarding blocks this thread while the holder's handler waits for locks, so it must not take the last free
+        # thread. A request that ends a hold is exempt, because it leads to locks being released.
         may_starve_holds = worker.blocks and not self.header.end
         if may_starve_holds and not budget.admit_request(self.signature, self._threads, other_worker_holds=True):
             return await self._busy()

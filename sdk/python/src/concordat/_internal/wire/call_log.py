@@ -1,4 +1,9 @@
-"""Records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors (L3)."""
+"""Records a request's outgoing calls, for the diagnostic report after a rollback (L14) and for error messages.
+
+A SecondCallError means that a run used the same database in two separate database transactions (L3). The remedy depends
+on the cause. Two calls to one service need the ``hold`` option, which makes them share a transaction. That does not
+help if two services share a database, or if a proxy repeated a call. The log often shows which case applies.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +45,15 @@ class LoggedCall:
 
     @property
     def may_hide_branch(self) -> bool:
-        """Whether the call may have left a branch in a database that its response does not mention."""
+        """Whether the call may have left a branch in a database that its response does not mention.
+
+        That is ruled out only if the service keeps no transaction open and is a *leaf*: it called no other service, and
+        used at most one pool.
+        """
         return not self.header.leaf or bool(self.header.tickets)
 
     def has_used(self, participant: str) -> bool:
-        """Return whether the response reported a receipt or a protected read for the participant."""
+        """Return whether the response says that the call prepared a branch in this database, or read from it."""
         return f" {participant}=" in self.header.value or participant in self.header.reads
 
 
@@ -81,7 +90,7 @@ class CallLog:
         return REPEATED_OR_SHARED if used_pool or any(call.may_hide_branch for call in others) else REPEATED
 
     def advice_after_protected_read(self, participant: str) -> str:
-        """Return advice for a protected read and a write that ran in separate database transactions."""
+        """Return advice for a run that read in one database transaction and wrote in another, risking a lost update."""
         headers = [call.header for call in self.calls if call.has_used(participant)]
         if len(headers) < 2:  # this request did the read or the write itself
             return SAME_DATABASE

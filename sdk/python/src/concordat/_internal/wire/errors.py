@@ -25,8 +25,9 @@ class Error(Exception):
 class ConflictError(Error):
     """The transaction was rolled back because of a conflict, and may succeed if retried.
 
-    A conflict is a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster refused.
-    The caller receives this error once it has no retries left.
+    A conflict is a lock timeout, a deadlock or a serialization failure. It also occurs if a service loses the work that
+    it kept open between calls, or if the cluster refuses the transaction, for example after a database failover. The
+    caller receives this error once it has no retries left.
     """
 
 

@@ -1,4 +1,9 @@
-"""The reasons why a run cannot commit, and how they are reported to the caller and to the cluster."""
+"""The reasons why a run cannot commit, and how they are reported to the caller and to the cluster.
+
+A Failure is recorded where the problem occurs. It can then become an exception for the application, a response header
+for the caller, or a code in the report to the cluster. If a run fails in several ways, the most severe failure wins, so
+that a permanent problem is not retried as if it were a transient conflict.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,9 @@ from .response import ReceiptsHeader
 
 LOCK_TIMEOUT: Final = "lock-timeout"
 
-# Advice to include in second-call error messages.
+# Advice for SecondCallError, which means that a run tried to open a second branch in the same database. If both calls
+# go to one service, the remedy is a hold, which keeps one branch open across the calls. Otherwise the application can
+# declare the branches "independent", promising that they share no rows.
 INDEPENDENT_CALLS: Final = (
     "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, "
     "and can lose updates; only if they share no rows and the transaction is not serializable, declare both "
@@ -110,6 +117,7 @@ class Failure:
 
 
 def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
+    """Return the retryable failure for a service that no longer has the open transaction from earlier calls."""
     return Failure(
         ConflictError, f"a service has lost its hold on the transaction's earlier calls: {message}", cause, "lost-hold"
     )

@@ -12,7 +12,9 @@ ID: Final = r"(?!\.+(?::|$))[A-Za-z0-9._-]{1,48}"
 PARTICIPANT: Final = r"[a-z0-9-]{1,64}"
 
 SERVICE_NAME: Final = r"[A-Za-z0-9._-]{1,64}"
-Tickets = dict[str, str]  # maps a service name to HOLDER.STEP, BUSY or DONE
+# Maps a service's name to its ticket, the token with which a later call continues the database transaction that the
+# service has kept open. The ``ticket`` module describes the values, including BUSY and DONE.
+Tickets = dict[str, str]
 BUSY: Final = "busy"
 DONE: Final = "done"
 

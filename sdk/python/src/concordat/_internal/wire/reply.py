@@ -1,4 +1,7 @@
-"""Responses that the library generates itself, in place of the application's handler."""
+"""Responses that the library generates itself, in place of the application's handler.
+
+For example, the library responds when a transaction header is invalid, or when a handler's work could not be prepared.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ class Reply:
     headers: list[tuple[str, str]]
     body: bytes
     callbacks_done: Future[None] | None = None
-    """Set only if this request prepared a hold. See ``IncomingRequest.callbacks_done``."""
+    """Completes when the request's callbacks are done, like ``IncomingRequest.callbacks_done``.
+
+    Set only for the final request that prepares work which the service kept open between calls.
+    """
 
 
 def transaction_headers(receipts: str) -> list[tuple[str, str]]:

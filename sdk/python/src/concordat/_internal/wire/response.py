@@ -1,4 +1,9 @@
-"""Formats and parses the Concordat-Receipts response header."""
+"""Formats and parses the Concordat-Receipts response header.
+
+In this header, a service tells its caller what became of a call's work. The main value is a count followed by the
+receipts of the prepared branches, or "none", or a failure. Optional parameters follow, separated by semicolons, as in
+``failed conflict deadlock;participant=orders``.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +22,23 @@ class ReceiptsHeader:
     """The contents of a Concordat-Receipts header, without the signature."""
 
     value: str
+    # The databases that were read at an isolation level that prevents lost updates, in transactions that have now
+    # ended. A later write by the same run would lack that protection, and must fail.
     reads: Sequence[str] = ()
     participant: str = ""
+    # One token for each service that has left its work open for further calls, instead of preparing it.
     tickets: Tickets = field(default_factory=dict)
     read_only: bool = False
     unavailable: bool = False
     reason: str = ""  # the human-readable reason for a failure or refusal
-    serializable: bool = False  # the receipts and tickets cover everything that the request read (L17)
+    # True if everything that the request read is checked for serialization conflicts before the commit (L17).
+    serializable: bool = False
     service: str = ""  # the name of the responding service
     leaf: bool = False  # the service made no calls of its own, and used at most one pool
 
     @property
     def has_writes(self) -> bool:
-        """Whether the header carries receipts, or tickets that are not read-only. Both count only on success."""
+        """Whether the call left work to commit, either prepared or still open. Meaningful only after a success."""
         return self.value != "none" or (bool(self.tickets) and not self.read_only)
 
     def __str__(self) -> str:

@@ -1,6 +1,9 @@
 """Signs and verifies the request and response headers.
 
 Authentication is essential, because the sender of the request header decides whether the request's writes commit.
+
+Signatures are HMAC-SHA256, with a key that callers and services share. A request's signature covers its HTTP method and
+an expiry time.
 """
 
 from __future__ import annotations
@@ -82,8 +85,11 @@ class TransactionHeader:
     timeout_ms: int
     lock_timeout_ms: int
     expires_ms: int  # Unix time, according to the caller's clock
-    tickets: Tickets | None = None  # None unless the run uses holds
-    end: str = ""  # "prepare" or "drop" in the request that ends a hold
+    # None unless services should keep their database transactions open between calls (holds). It then contains a token
+    # for each hold so far, and is empty on the first call.
+    tickets: Tickets | None = None
+    # Set in the request that ends a hold: "prepare" to prepare its work, or "drop" to roll it back.
+    end: str = ""
     # The sender's HTTP client may follow redirects without its library noticing. This library never sends the flag.
     no_redirect: bool = False
     serializable: bool = False  # the caller has asked for a transaction that is serializable across databases (L17)

@@ -1,4 +1,10 @@
-"""Formats and parses the list of hold tickets, which appears in both the request and the response header."""
+"""Formats and parses the list of tickets, which appears in both the request and the response header.
+
+When a service keeps its database transaction open between calls (a *hold*), it returns a ticket, which the next call
+presents in order to continue that transaction. A ticket has the form NAME@HOLDER.STEP. NAME is the service, HOLDER is a
+random id for the process with the open connection, and STEP is a random id for the latest call. NAME@busy means that
+the service is waiting for one of its own calls, and NAME@done that it has prepared its work.
+"""
 
 from __future__ import annotations
 

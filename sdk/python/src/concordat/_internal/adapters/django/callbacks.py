@@ -1,4 +1,8 @@
-"""Carries Django's per-request state over to callbacks that run after the response."""
+"""Carries Django's per-request state over to callbacks that run after the response.
+
+In a service, ``after_commit`` callbacks run once the distributed transaction has committed, usually on another thread.
+A callback that renders an email still expects the request's language, time zone and URL configuration.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
 """Lets a branch borrow the database connection of the current Django thread.
 
+A *run* is one execution of the caller's transaction function, and a *branch* is its transaction in one database.
 ``django.db.connections`` gives each thread a DatabaseWrapper, on which extensions may store a tenant or a schema. A run
 therefore uses that same wrapper, and swaps out only its driver connection and its transaction state:
 
@@ -10,8 +11,8 @@ therefore uses that same wrapper, and swaps out only its driver connection and i
   connection if it needs one.
 
 A lent connection is not tied to any thread. If the wrapper is closed during the loan, the loan is *detached*: the
-branch continues, and closes the connection when it ends. The loan for a hold is detached from the start, because the
-thread serves other requests between the hold's calls.
+branch continues, and closes the connection when it ends. If the branch is to stay open between calls (a *hold*), the
+loan is detached from the start, because the thread serves other requests in the meantime.
 
 Django's only hook for this is the ENGINE setting, which extensions need for themselves. The library instead adds a
 mixin to each wrapper's class.
@@ -163,6 +164,7 @@ def _blank_state() -> dict[str, Any]:
 
 
 def _state(wrapper: object) -> dict[str, Any]:
+    """Return the wrapper's transaction state for the current run, or its original state outside a run."""
     request = context.get()
     if not isinstance(request, Request):
         return wrapper.__dict__
@@ -385,6 +387,7 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
 
 
 def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, details: dict[str, Any]) -> Any:
+    """Check each statement, and reject it if it would not commit when the application expects."""
     wrapper, request = details["connection"], current()
     if not request:
         if wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT"):
@@ -424,7 +427,9 @@ class _Loan:
         self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
         if request.hold:
             self.lease.pooled = FirstSession(wrapper, was_open)
-            if self._session_changes:  # the application's reset would go to a different connection
+            # The application changed this session, and would send its reset to a different connection. Close this one
+            # afterwards instead of reusing it.
+            if self._session_changes:
                 self.lease.release = self._discard
 
         with wrapper._loan_lock:

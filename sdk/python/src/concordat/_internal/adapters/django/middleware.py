@@ -1,4 +1,10 @@
-"""Django middleware that lets incoming requests join transactions."""
+"""Django middleware that lets incoming requests join transactions.
+
+The middleware runs the view in the caller's transaction, prepares its database work, and adds the proof (the receipts)
+to the response headers. If the caller asked for a *hold*, the work instead stays open for further calls, which other
+worker processes forward to this one. The module also detects exceptions that Django turns into responses, so that a
+failed view's writes never commit.
+"""
 
 from __future__ import annotations
 

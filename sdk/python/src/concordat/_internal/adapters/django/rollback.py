@@ -1,4 +1,9 @@
-"""The rollback counterpart of Django's ``on_commit``, used by ``concordat.after_rollback`` outside a run."""
+"""The rollback counterpart of Django's ``on_commit``.
+
+When no distributed transaction is active, ``concordat.after_rollback`` waits for the enclosing ``atomic`` block
+instead. Django has no rollback hooks, so the library records the callbacks here, along with the rollbacks that it
+observes.
+"""
 
 from __future__ import annotations
 

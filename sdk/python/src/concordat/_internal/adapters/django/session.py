@@ -1,7 +1,9 @@
-"""Gives each call in a hold the session settings that it would have had on its own connection (H3).
+"""Gives each call the session settings that it expects, when several calls share one connection (H3).
 
-A database backend, or a receiver of the connection_created or request_started signal, may set a tenant before the
-branch begins. Later calls reuse the first call's connection, so without this module they would inherit its tenant.
+In a *hold*, a service keeps its database transaction open between calls, so later calls reuse the first call's
+connection. A database backend, or a receiver of the connection_created or request_started signal, may have set a tenant
+on that connection before the transaction began. To stop later calls from inheriting that tenant, this module reads the
+settings from the connection that each call would normally have used, and copies them to the held one.
 """
 
 from __future__ import annotations
@@ -75,6 +77,7 @@ class FirstSession:
                 held.execute(f"SELECT pg_catalog.set_config('{name}', %s, false)", [value]).close()
 
     def _inspect(self, held: Connection, wrapper: Any) -> tuple[int, dict[str, object]]:
+        """Return ``SessionChanges.others`` and the setting values for the connection that the call would have used."""
         was_open = wrapper.connection is not None
         may_differ = (
             self.changes or connection_created.has_listeners(type(wrapper)) or (was_open and wrapper._session_changes)

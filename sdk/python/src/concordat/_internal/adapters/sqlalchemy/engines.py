@@ -1,4 +1,9 @@
-"""Makes a wrapped engine's pool return the branch's connection during a run.
+"""Makes a SQLAlchemy engine participate in distributed transactions.
+
+All of a request's work in one database must run in one database transaction, the branch. Every checkout from a wrapped
+engine therefore returns a proxy for the same connection. In a *hold*, that connection even serves several consecutive
+calls to the service. Applications often set a tenant in pool listeners, so the library fires the pool's events for each
+checkout as if it were a real one.
 
 SQLAlchemy's events can observe a checkout but cannot replace it. The library therefore gives the pool a subclass, which
 relies on SQLAlchemy internals.
@@ -220,6 +225,8 @@ class _GreenletLock(AbstractContextManager[None]):
 
 
 def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
+    """Return a pool subclass that hands out the branch's connection during a transaction."""
+
     def connect(pool: Pool) -> Any:
         if request := current():
             return _check_out(pool, database, request)
@@ -283,6 +290,7 @@ class _ListenerState:
 
 
 def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bool) -> None:
+    """Fire the pool's events on a held connection. ``begins_call`` is True for the first checkout of a call."""
     branch, request = connection.branch, connection.request
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
@@ -397,8 +405,10 @@ class PooledConnection(Connection):
             super().rollback()
             return
 
-        # The session's scope begins before the connection's, and the session can tell whether the application actually
-        # requested the rollback. Here, count it as a rollback only if it discards writes.
+        # If the application calls another service inside a transaction and then rolls back, the run must fail, because
+        # the service's writes cannot be undone. Scopes track this. SQLAlchemy also rolls a connection back when its
+        # session is merely closed, so count this rollback only if it discards writes. The session's own scope, which
+        # begins earlier, records explicit rollbacks.
         transaction.scope.has_branches |= self.session_scope.has_branches
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote

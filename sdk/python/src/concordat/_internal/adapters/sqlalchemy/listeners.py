@@ -1,4 +1,7 @@
-"""Defers a session's commit and rollback listeners until the run's outcome is known (L7).
+"""Defers a session's commit and rollback listeners until the distributed transaction's outcome is known (L7).
+
+Inside a distributed transaction, ``session.commit()`` is only a *local* commit. It releases a savepoint, and the work
+can still be rolled back until the *global* commit.
 
 A typical ``after_commit`` listener sends the events that the transaction collected in ``session.info``, and then clears
 them. By the time of the global commit, however, the session has expired its objects and may be serving another request.
@@ -94,7 +97,11 @@ class CommitListeners:
         self._suspended: Any = None
 
     def intercept(self, on_loop: bool, declared: bool) -> None:
-        """Swap out the listeners for the commit in progress, because SQLAlchemy offers no way to suppress them."""
+        """Swap out the listeners for the commit in progress, because SQLAlchemy offers no way to suppress them.
+
+        ``on_loop`` is True for an asyncio engine. ``declared`` means that the application passed
+        ``delay_commit_listeners=True``.
+        """
         dispatch: Any = self._session.dispatch
         # A session may have several connections, and a connection may outlive its session.
         if self._suspended is not None or not self._session.in_transaction():

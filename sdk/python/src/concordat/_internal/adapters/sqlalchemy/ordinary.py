@@ -1,4 +1,4 @@
-"""Ties ``after_commit`` and ``after_rollback`` to SQLAlchemy's own transactions when no run is active (L7).
+"""Makes ``after_commit`` and ``after_rollback`` work in ordinary SQLAlchemy transactions (L7).
 
 The same handler may be called with or without a distributed transaction. Without one, its callbacks must still wait
 for the ordinary transaction that encloses them::

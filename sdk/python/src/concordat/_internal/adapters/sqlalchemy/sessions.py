@@ -1,4 +1,10 @@
-"""Global event listeners that monitor all SQLAlchemy connections and sessions during a run."""
+"""Global event listeners that monitor all SQLAlchemy connections and sessions during a distributed transaction.
+
+The listeners reject work that would commit separately, such as a statement on an unwrapped engine. They record the
+lifetime of each session transaction as a Scope, so that the library knows which calls and callbacks a rollback affects.
+They also reset the sessions after each run (one execution of the transaction function), so that a retry does not see
+objects whose rows were rolled back.
+"""
 
 from __future__ import annotations
 
@@ -182,6 +188,7 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
 def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
     if request := current():
         _refuse_older(request, session)
+        # SQLAlchemy believes that this object is saved, although its write was rolled back. A retry would skip it.
         if state.has_identity and state in _undone:
             raise request.state.forbid(
                 f"a run that has failed has written this {state.class_.__name__}, so SQLAlchemy would not write it "

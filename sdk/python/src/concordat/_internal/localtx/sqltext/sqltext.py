@@ -1,5 +1,9 @@
 """Classifies SQL statements by their text, as specified by sdk/testdata/statements.json.
 
+Inside a distributed transaction, some statements must be emulated (SAVEPOINT), some rejected (NOTIFY, which PostgreSQL
+cannot prepare), and some undone later (SET LOCAL). This module recognizes them by matching keywords. It also identifies
+*plain reads*, queries so unlikely to have side effects that several can share one savepoint.
+
 The result is only a hint: ``SELECT debit(1)`` looks like a read, but writes. The library may use the classification to
 be more cautious, but never to conclude that a statement is safe to undo.
 """
