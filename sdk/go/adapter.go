@@ -9,6 +9,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file is the API for writing an adapter, which connects an HTTP or RPC framework to the library. A server adapter
+// calls Service.Join before each handler and IncomingRequest.Finish after it. A client adapter describes each outgoing
+// request as a Call, and Call.Do adds the signed transaction header and collects the receipts from the response.
+// Applications that use net/http or one of the supplied modules need none of this.
+
 // The headers that callers and services exchange.
 const (
 	TransactionHeader = "Concordat-Transaction" // sent with a request
@@ -71,17 +76,17 @@ func (in *IncomingRequest) Matched(pattern string) {
 	in.incoming.Matched(pattern)
 }
 
-// Withdraw rolls back the work that Finish kept. It is for frameworks that reveal a handler's error only after Finish.
-// Send the answer that Withdraw returns; the answer from Finish must never be sent.
+// Withdraw rolls back the work that Finish prepared or held. It is for frameworks that reveal a handler's error only
+// after Finish. Send the answer that Withdraw returns; the answer from Finish must never be sent.
 //
-// Pass the response's actual status. A status below 400 would hide the rollback from the caller, so it fails the run
-// unless the request had nothing to commit.
+// Pass the response's actual status. A status below 400 would hide the rollback from the caller, so in that case
+// Withdraw fails the whole run, unless the request had nothing to commit.
 func (in *IncomingRequest) Withdraw(status int) Answer {
 	return Answer(in.incoming.Withdraw(status))
 }
 
-// Close cancels the request's context, and rolls back any work that Finish has not kept. Defer it, so that it also runs
-// after a panic. It is safe to call more than once.
+// Close cancels the request's context, and rolls back any work that Finish has not prepared or held. Defer it, so that
+// it also runs after a panic. It is safe to call more than once.
 func (in *IncomingRequest) Close() {
 	in.incoming.Close()
 }
@@ -116,12 +121,13 @@ type Call struct {
 	Send func(context.Context, Try) Reply
 	// Repeatable reports whether Send can resend the body even without [Try.KeepBody].
 	Repeatable bool
-	// EndHold sends an OPTIONS request without a body to the same URL. It may be called from any goroutine until the
-	// transaction ends. If it is nil, the call fails in transactions that use [WithHold].
+	// EndHold sends an OPTIONS request without a body to the same URL, which tells the service to prepare or roll back
+	// its hold. It may be called from any goroutine until the transaction ends. If it is nil, the call fails in
+	// transactions that use [WithHold].
 	EndHold func(context.Context, Try) Reply
 
 	// Redirects contains the [ReceiptsHeader] values of the redirect responses that led to this call. If the call
-	// fails, the work behind those responses does not commit either.
+	// fails, the work of the redirected requests does not commit either.
 	Redirects []string
 	// CrossOrigin reports whether a redirect changed the scheme, host or port of the original request. In a
 	// transaction, such a call fails rather than reveal the signed header.
@@ -177,8 +183,8 @@ func (c Call) Do(ctx context.Context) error {
 // because the body was truncated. Pass that response's [Reply.Receipts] and a non-nil cause.
 //
 // The application now believes that the call failed, but its writes would still commit. If the call or its Redirects
-// wrote anything, the request therefore ends with [ErrRollbackOnly] instead of succeeding. This is lifted if the
-// response was a redirect and a later call follows it.
+// wrote anything, the request therefore ends with [ErrRollbackOnly] instead of succeeding. The exception is a redirect
+// response: if a later call follows the redirect, the request can still succeed.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	c.internal().Undelivered(ctx, receipts, cause)
 }

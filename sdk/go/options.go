@@ -15,8 +15,8 @@ type Option func(*caller.Options)
 // WithID sets the transaction id, which acts as an idempotency key. The transaction commits at most once, no matter how
 // often it is invoked, for as long as the cluster remembers the id (one hour by default).
 //
-// The id must be 1 to 48 characters from [A-Za-z0-9._-], and start with the prefix in the client's grant. It can be
-// reused after the function returns an error, but not after the cluster has logged an abort.
+// The id must be 1 to 48 characters from [A-Za-z0-9._-], and start with the id prefix that the cluster has granted to
+// this client. It can be reused after the function returns an error, but not after the cluster has logged an abort.
 func WithID(id string) Option {
 	return func(o *caller.Options) {
 		o.ID = id

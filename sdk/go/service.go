@@ -103,6 +103,6 @@ func (s *Service) Drain(ctx context.Context) error { return s.service.Drain(ctx)
 // WaitForCallbacks waits until the [AfterCommit] and [AfterRollback] callbacks of all requests served so far have run
 // or been discarded. During a graceful shutdown, call it after [http.Server.Shutdown] and before closing the pools.
 //
-// The wait lasts until those transactions are decided, but at most a minute beyond their timeouts. If ctx is done
-// first, WaitForCallbacks returns ctx's error.
+// A callback cannot run until its transaction's outcome is known. If the outcome is still unknown one minute after the
+// transaction's timeout, the callback is discarded. If ctx is done first, WaitForCallbacks returns ctx's error.
 func WaitForCallbacks(ctx context.Context) error { return request.WaitForCallbacks(ctx) }

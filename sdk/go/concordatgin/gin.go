@@ -26,7 +26,8 @@ func ReportErrors(c *gin.Context) {
 	ctx := c.Request.Context()
 	inTransaction := concordat.InTransaction(ctx)
 	if inTransaction && recoveryFollows(c.HandlerNames()) {
-		// Leave the handler unwatched. Concordat's middleware then refuses to commit, and explains the correct order.
+		// Skip WatchHandler. Concordat's middleware then treats this adapter as missing, refuses to commit, and returns
+		// an error that explains the correct order.
 		return
 	}
 

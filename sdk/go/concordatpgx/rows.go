@@ -14,6 +14,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
+// Inside a run, all statements of a request share one connection, and a connection can stream only one result at a
+// time. Code written for a pool may still send a statement while it iterates over the rows of another. The types in
+// this file allow that by buffering results in memory.
+
 // rows implements pgx.Rows inside a run. It streams from the connection until another statement in the request needs
 // that connection, and then buffers the remaining rows in memory.
 type rows struct {
@@ -44,7 +48,8 @@ func clone(values [][]byte) [][]byte {
 	return values
 }
 
-// finish frees the connection. seen reports whether the application will receive any resulting error.
+// finish frees the connection for the next statement. Pass seen as true if any resulting error is returned to the
+// application. An error that the application never sees prevents the commit.
 func (r *rows) finish(seen bool) {
 	r.live.Close()
 	r.tag = r.live.CommandTag()

@@ -14,6 +14,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
+// Inside a run, nothing may commit before the cluster has decided, so the application's pgx transactions are emulated
+// with savepoints (see package localtx). Outside a run, they are real pgx transactions, wrapped only to reject
+// statements whose context belongs to a run.
+
 // tx implements pgx.Tx for the application. Like a pgx transaction, it is not safe for concurrent use.
 type tx struct {
 	db
@@ -107,14 +111,16 @@ func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn
 }
 
 func (t *tx) LargeObjects() pgx.LargeObjects {
-	if t.tx == nil { // only pgx can create the value, and the method cannot return an error
+	// A pgx.LargeObjects can only come from a real pgx transaction, and this method cannot return an error.
+	if t.tx == nil {
 		panic("concordat: LargeObjects does not work in a run; use lo_from_bytea, lo_get and lo_put")
 	}
 	return t.tx.LargeObjects()
 }
 
 // Conn returns the underlying connection, or nil once the transaction or request has ended. The library cannot see
-// statements sent on it, such as SET LOCAL, so this must be the last transaction that the request commits.
+// statements sent on it, such as SET LOCAL, and cannot undo their effect on later transactions. Use Conn only in the
+// last transaction that the request commits.
 func (t *tx) Conn() (conn *pgx.Conn) {
 	if t.tx != nil {
 		return t.tx.Conn()

@@ -10,19 +10,27 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A branch begins when a request first uses a pool. The library takes a connection, starts a database transaction, and
+// calls begin_branch, one of the stored routines that Concordat installs in the database. That routine applies the
+// run's timeouts, and rejects the branch if the run already has one in this database, unless both are declared
+// independent.
+
 // Options describe a new branch.
 type Options struct {
 	Test        bool // whether to use an ordinary transaction, for test mode
 	Independent bool // whether the run may have other branches in the same database
 
-	// Declared is the request's isolation level, and Asked is its first local transaction's. Either may be empty.
+	// Declared is the isolation level configured for the route or transaction function. Asked is the level that the
+	// application passed to its first BeginTx. Either may be empty.
 	Declared, Asked string
 
 	// MayBlockOthers reports whether the run may already hold a connection or lock that others are waiting for.
 	MayBlockOthers bool
-	// TakePlace waits for a free slot under the pool's limit on held branches. It is nil unless the branch is held.
+	// TakePlace is set only for a held branch, which keeps its connection between calls. A pool allows a limited number
+	// of these, and TakePlace waits for a free slot.
 	TakePlace func(context.Context) (free func(), err error)
-	// Savepoints returns the SQL that follows the begin, in the same round trip if the dialect allows that.
+	// Savepoints returns the SQL that sets the branch's initial savepoints. It is sent right after the transaction
+	// starts, in the same round trip if the dialect allows that.
 	Savepoints func(*Dialect) []string
 }
 

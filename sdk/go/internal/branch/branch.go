@@ -67,11 +67,11 @@ type Branch struct {
 	connectCtx context.Context // the context with which Conn was acquired
 	tenant     string          // the tenant in connectCtx
 	discard    bool            // Conn must be closed instead of returning to the pool
-	freePlace  func()          // frees a held branch's slot in the pool; may be nil
+	freePlace  func()          // frees the slot taken under the pool's limit on held branches; may be nil
 
 	begun         bool
 	state         state
-	receipt       wire.Receipt // zero until the branch has been named
+	receipt       wire.Receipt // zero until the prepared transaction's name is chosen
 	watchedUntil  int64        // when polling for the outcome ends, in Unix milliseconds; 0 if not watched
 	mayBePrepared bool
 	committed     bool  // a one-phase commit succeeded
@@ -79,11 +79,15 @@ type Branch struct {
 	rolledBack    bool  // the database confirmed the rollback of the unprepared branch
 }
 
-// callState is the part of a branch's state that is reset for each request in a hold.
+// callState is the part of a branch's state that is reset whenever a held branch passes to the next request.
 type callState struct {
-	Watched bool          // the outcome will be polled, so even a read-only branch is prepared
-	Lost    *wire.Failure // why the branch is unusable; fails the request only if it tries to prepare
-	Writes  Writes
+	// Watched means that the service will poll this branch for the outcome, in order to run callbacks. The branch is
+	// then prepared even if it only read.
+	Watched bool
+	// Lost is the reason why the branch has become unusable, such as a broken connection, or nil. It fails the request
+	// only if the request tries to prepare.
+	Lost   *wire.Failure
+	Writes Writes
 }
 
 // PassTo assigns a held branch to a request, which may be its current one, and resets the per-request state.
@@ -132,7 +136,8 @@ func (b *Branch) Ask(query string, args ...any) (string, error) {
 	return first(b.Conn.Query(b.scope.Ctx, query, args...))
 }
 
-// RestoreVariables returns the SQL that resets a held branch's session variables, if rollbacks do not reset them.
+// RestoreVariables returns the SQL that resets a held branch's user variables between calls. Only MariaDB and MySQL
+// need it, because their variables survive a rollback.
 func (b *Branch) RestoreVariables() []string { return b.protocol.restoreVariables() }
 
 // Fail records a new failure that has happened in the branch's database.
@@ -141,7 +146,8 @@ func (b *Branch) Fail(f *wire.Failure) error {
 	return b.scope.Failures.Fail(f)
 }
 
-// LoseAfter marks the branch as lost if err is not nil, because its savepoints and settings are then unknown.
+// LoseAfter marks the branch as lost, meaning unusable, and returns the failure. It does nothing if err is nil. Use it
+// for errors that leave the savepoints and settings in an unknown state, such as an error from the library's own SQL.
 func (b *Branch) LoseAfter(err error) error {
 	if err == nil {
 		return nil

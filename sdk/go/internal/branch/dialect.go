@@ -8,6 +8,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// PostgreSQL differs from MariaDB and MySQL in how savepoints, errors and prepared transactions work. This file defines
+// the two abstractions that hide those differences. A Dialect tells other packages how the database behaves, so that
+// they can emulate the application's transactions with savepoints. A protocol sends the statements that begin, prepare
+// and end a branch. Both are chosen from the server's version when the branch begins.
+
 // Syntax selects the lexical rules and commands that the SQL scanner uses.
 type Syntax int
 
@@ -32,15 +37,17 @@ type Dialect struct {
 	// SharesSnapshot reports whether, at the default level of REPEATABLE READ, the first nonlocking read establishes
 	// the snapshot for the whole branch.
 	SharesSnapshot bool
-	// CountsWrites reports whether writes are detected with counters, so that Branch.HasWritten needs no savepoint.
+	// CountsWrites reports whether Branch.HasWritten detects writes by comparing the session's status counters, rather
+	// than by inspecting the current savepoint.
 	CountsWrites bool
 
-	// CachedSubtransactions is how many savepoints can write before other sessions slow down, or 0 for no limit.
+	// CachedSubtransactions is the number of subtransactions (savepoints that contain writes) that the server caches
+	// per transaction. Exceeding it slows down other sessions. Zero means no limit.
 	CachedSubtransactions int
 
 	SelectHasEverWritten  string // returns "false" unless the branch has written, including rolled-back writes
 	SetReadOnly           string // makes the current savepoint read-only
-	ApplyReadOnlyDefault  string // makes it read-only if that is the session's default
+	ApplyReadOnlyDefault  string // like SetReadOnly, but only if the session is read-only by default
 	SelectReadOnlyDefault string // returns "1" for a read-only default; used if SetReadOnly is unsupported
 
 	Settings          SettingRoutines
@@ -52,19 +59,23 @@ type Dialect struct {
 	selectIsolation         string // returns the current transaction's level
 	selectDefaultIsolation  string // returns the session's default level
 	selectSnapshotIsolation string // returns "ON" if REPEATABLE READ prevents lost updates; empty if it always does
-	selectParticipant       string // returns the participant name; empty if the begin returns it or there is none
+	// selectParticipant returns the database's participant name. Only PostgreSQL needs this query: MariaDB and MySQL
+	// report the name when the branch begins, and test mode has no participants.
+	selectParticipant string
 }
 
-// SettingRoutines generates the SQL that stops settings from leaking between local transactions and calls. Setting
-// names must be safe to embed in an SQL literal.
+// SettingRoutines generates the SQL that stops settings, such as a role chosen with SET LOCAL, from leaking into the
+// next local transaction or call on the same connection. Setting names must be safe to embed in an SQL literal.
 type SettingRoutines interface {
 	// Save records the current values, before a statement changes these transaction-level and session-level settings.
 	Save(local, session []string) string
 	// Keep records that a statement deliberately changed these settings for the session.
 	Keep(session []string) string
-	// Restore reverts a local transaction's settings. It fails if a function changed a setting with no declared scope.
+	// Restore reverts a local transaction's settings. It fails if a stored function changed a setting, and the
+	// application has not declared whether such changes apply to the transaction or to the session.
 	Restore() string
-	// EndSharedReads replaces Restore after reads that shared a savepoint. It fails if they changed any setting.
+	// EndSharedReads is used instead of Restore after several queries ran in one savepoint. It fails if any of them
+	// changed a setting.
 	EndSharedReads() string
 	// Suspend is like Restore, but also returns the transaction's values, encoded in hexadecimal.
 	Suspend() string
@@ -85,7 +96,8 @@ type LockRoutines interface {
 
 // A protocol begins and ends a branch. There are implementations for PostgreSQL, MariaDB and MySQL, and test mode.
 //
-// Methods with a closing parameter execute those statements first.
+// The closing parameter of some methods contains cleanup statements, such as RELEASE SAVEPOINT, to execute before the
+// transaction ends.
 type protocol interface {
 	// begin starts the transaction, and then executes the given statements.
 	begin(ctx context.Context, then []string) error
@@ -103,7 +115,9 @@ type protocol interface {
 	settle(ctx context.Context, commit bool) error
 	// outcome returns "prepared", "committed", "absent", "expired" or "unknown".
 	outcome(ctx context.Context, conn Conn) (string, error)
-	// protectedReads returns the participants in which reads are protected at level, which is an SQL expression.
+	// protectedReads returns the database's participant names, joined by "+", if the given isolation level prevents
+	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. See reads.go
+	// for how the result is used.
 	protectedReads(ctx context.Context, level string) (string, error)
 
 	// See the Branch methods of the same names.
@@ -161,8 +175,8 @@ func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 
 func isPostgres(version string) bool { return strings.HasPrefix(version, "PostgreSQL") }
 
-// probeDriver provokes an error to verify that the driver exposes SQLSTATEs. Without them, conflicts and second calls
-// would be mistaken for application errors.
+// probeDriver provokes an error to verify that the driver exposes SQLSTATEs. Without them, conflicts and the errors of
+// Concordat's stored routines would be mistaken for application errors.
 func probeDriver(ctx context.Context, conn Conn, postgres bool) error {
 	const message = "concordat: this harmless error tests the driver"
 	probe := "SIGNAL SQLSTATE '" + stateProbe + "' SET MESSAGE_TEXT = '" + message + "'"

@@ -9,6 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// All local transactions of a request run inside one database transaction, whose isolation level is fixed when the
+// branch begins. Code that later expects a stricter level cannot get it. This file detects that case and fails the run,
+// rather than let the code continue with weaker guarantees than it asked for.
+
 // levels lists the isolation levels from weakest to strictest.
 var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"}
 
@@ -45,7 +49,8 @@ func (b *Branch) chooseIsolation(declared, asked string) {
 	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
-// InheritIsolation checks a held branch's level against the level that its next request declares, which may be empty.
+// InheritIsolation is called when a held branch passes to the next request. It fails the run if that request declares a
+// stricter level than the branch is running at. declared may be empty.
 func (b *Branch) InheritIsolation(declared string) error {
 	b.maybeLowered = declared == "" && b.isolation != "" && b.isolation != "SERIALIZABLE"
 	return b.RequireIsolation(declared)

@@ -2,6 +2,10 @@ package branch
 
 import "context"
 
+// A run that used only one database does not need two-phase commit, so the caller may opt to commit its branch
+// directly. The cluster keeps no record of such a commit. If the commit returns an error, the library must work out
+// from the database's responses alone whether the branch rolled back or its outcome is unknown.
+
 // OnePhaseOutcome is the result of a one-phase commit. The zero value means that no such commit took place.
 type OnePhaseOutcome struct {
 	Committed bool

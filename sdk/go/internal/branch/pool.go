@@ -9,6 +9,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file defines what a branch needs from a connection pool. The adapters for database/sql and pgx each implement
+// Conn and fill in a Pool, so the rest of the library does not depend on a driver.
+
 // Conn is a connection that a branch has taken from a pool.
 type Conn interface {
 	// Exec executes SQL without arguments, bypassing the statement cache. PostgreSQL accepts several statements.
@@ -29,7 +32,7 @@ type Pool struct {
 	Connect     func(context.Context) (Conn, error)
 	Size        func() int                   // returns the maximum number of connections, or 0 if unlimited
 	Open        func() int                   // returns the number of open connections
-	Lenient     bool                         // whether statements that have lost their context are allowed
+	Lenient     bool                         // whether to allow statements without a request's context
 	TenantFrom  func(context.Context) string // may be nil
 	Participant string
 	KnownDriver bool // whether the driver is known to expose SQLSTATEs
@@ -66,7 +69,8 @@ func (p *Pool) SameAs(other *Pool) bool {
 	return p.Key == other.Key && p.Participant == other.Participant
 }
 
-// Places returns the semaphore that limits the pool's held branches. Services with the same limit share it.
+// Places returns the semaphore that limits how many of the pool's connections may be held between calls. Services with
+// the same limit share it.
 func (p *Pool) Places(limit int) chan struct{} {
 	semaphore, _ := p.places.LoadOrStore(limit, make(chan struct{}, limit))
 	return semaphore.(chan struct{})

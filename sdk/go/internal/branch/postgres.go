@@ -12,6 +12,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// In PostgreSQL, a branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in
+// stored routines in the concordat schema, which the libraries for all languages share. For example, name_branch
+// decides whether the branch needs a prepare and returns its receipt, and mark_branch writes the marker row. In a
+// serializable run, validate_branch then checks the prepared branch for conflicts with other transactions.
+
 var postgresDialect = Dialect{
 	Syntax: PostgresSyntax,
 
@@ -92,8 +97,8 @@ func lockKey(run string) int64 {
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	b := p.b
 
-	// Deriving the receipt from the connection's previous one saves a round trip. mark_branch rejects it if it is
-	// stale.
+	// If the branch certainly needs a prepare, skip name_branch and build the receipt from the previous receipt on this
+	// connection. This saves a round trip, and is safe because mark_branch rejects a stale receipt.
 	physical := b.Conn.Physical()
 	if last, ok := b.Pool.receipts.get(physical); ok && (b.RanDML || b.scope.Serializable) {
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
@@ -132,7 +137,7 @@ func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
 	return p.keep(ctx, closing, "CALL concordat.end_read_only_branch()", "COMMIT")
 }
 
-// keep runs the statements that end the transaction and keep its work.
+// keep sends the closing statements, followed by the statements that prepare or commit the transaction.
 func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
 	err := p.b.Exec(ctx, slices.Concat(closing, statements)...)
 	if err != nil { // a failover may have made all cached receipts stale, and a retry may use another connection

@@ -5,6 +5,10 @@ import (
 	"time"
 )
 
+// Preparing is the first phase of two-phase commit: the database stores the branch durably, and keeps its locks until
+// the decision arrives. A branch that only read has nothing to commit, so it usually ends at once and produces no
+// receipt.
+
 // Prepare prepares the branch, or simply ends it if it has nothing to commit. The closing statements run first, to
 // clean up after the application's local transactions.
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
@@ -27,8 +31,9 @@ func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 	return nil
 }
 
-// isPreparedEvenIfOnlyRead reports whether even a read-only branch must be prepared: either its outcome will be polled
-// for callbacks, or the run is serializable and its reads must stay protected until the decision.
+// isPreparedEvenIfOnlyRead reports whether the branch must be prepared even if it wrote nothing. There are two such
+// cases. A service with callbacks learns the outcome by polling a prepared branch. In a serializable run, the database
+// must keep tracking the branch's reads until the decision.
 func (b *Branch) isPreparedEvenIfOnlyRead() bool { return b.Watched || b.scope.Serializable }
 
 // MayBePrepared reports whether a prepare was sent. It may have succeeded even if it returned an error.

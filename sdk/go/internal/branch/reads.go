@@ -16,8 +16,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// ProtectedReads collects the participants in which a request or its calls made protected reads, in branches that have
-// since ended. It is safe for concurrent use.
+// ProtectedReads lists the participants in which a request, or a service that it called, made protected reads and then
+// ended the branch. It is safe for concurrent use.
 type ProtectedReads struct {
 	// WriteMayFollow reports whether the request's caller can still base a write on what the request has read.
 	WriteMayFollow func() bool
@@ -42,7 +42,7 @@ func (r *ProtectedReads) Participants() []string {
 	return r.participants
 }
 
-// MarkUnknown records that a branch or remote hold ended without reporting its protected reads.
+// MarkUnknown records that a branch, or a hold in another service, ended without reporting its protected reads.
 func (r *ProtectedReads) MarkUnknown() { r.unknown.Store(true) }
 
 // Failure returns a failure if MarkUnknown was called, because any later write could then cause a lost update.

@@ -6,9 +6,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// lastReceipts caches the latest receipt that PostgreSQL returned on each connection. Deriving the next receipt from it
-// saves a round trip. A restart or failover invalidates a receipt, but also closes its connection. The zero value is an
-// empty cache.
+// lastReceipts caches the latest receipt that PostgreSQL returned on each connection. Part of a receipt comes from the
+// server, and stays the same until a restart or failover. The library reuses that part to build the next receipt
+// without a round trip. The cache is per connection, because a restart or failover also closes the connections. The
+// zero value is an empty cache.
 type lastReceipts struct {
 	mu           sync.Mutex
 	byConnection map[any]wire.Receipt // the keys are from Conn.Physical

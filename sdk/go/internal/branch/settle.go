@@ -8,6 +8,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file handles the end of a branch's life. An unprepared branch is simply rolled back. A prepared branch is
+// settled, that is, committed or rolled back according to the cluster's decision. A caller settles its own branches. A
+// service leaves that to the database's agent, and polls the database if it needs the outcome for callbacks.
+
 // Rollback rolls back a running branch. If that fails, it closes the connection, which has the same effect.
 func (b *Branch) Rollback(ctx context.Context) {
 	if b.state != running {
@@ -19,7 +23,9 @@ func (b *Branch) Rollback(ctx context.Context) {
 	if b.begun && !failed {
 		b.rolledBack = true
 		b.learnParticipant(ctx)
-		if b.Queried { // the caller may act on a failed read, such as a 404, but may safely repeat a failed write
+		// The caller may base a write on what a failed request read, for example after a 404, so report the reads (see
+		// reads.go). A request that sent only writes reports nothing, and can safely be repeated.
+		if b.Queried {
 			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
 				b.scope.Reads.MarkUnknown()
@@ -74,13 +80,15 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 // Withdraw rolls back a service's prepared branch when its handler turns out to have failed.
 func (b *Branch) Withdraw(ctx context.Context) error {
 	err := b.Settle(ctx, false)
-	if b.reportReadsAfterRelease(ctx) != nil { // assume that the reads were protected, to prevent a lost update
+	// If the isolation level is unknown, report the reads anyway, to rule out a lost update.
+	if b.reportReadsAfterRelease(ctx) != nil {
 		b.scope.Reads.Add([]string{b.receipt.Participant})
 	}
 	return err
 }
 
-// markerLife is how long past the request's timeout the database keeps a watched branch's commit marker.
+// markerLife is how long after the request's timeout the database keeps the marker of a branch that a service is
+// polling. The marker is the only evidence that the branch committed.
 const markerLife = time.Minute
 
 // AwaitOutcome polls the database until the branch is settled, or until its commit marker may have been deleted.
@@ -100,9 +108,11 @@ func (b *Branch) AwaitOutcome() (committed, known bool) {
 		switch outcome {
 		case "committed":
 			return true, true
-		case "absent": // this proves a rollback only while the marker cannot have been deleted
+		case "absent":
+			// A missing marker proves a rollback only if it is too early for the marker to have been deleted.
 			return false, time.Now().Before(forgotten)
-		case "expired": // according to the database's clock, which keeps running if this machine is suspended
+		case "expired":
+			// By the database's clock, the marker may have been deleted. Our clock lags if this machine was suspended.
 			return false, false
 		}
 	}

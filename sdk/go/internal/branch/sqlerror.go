@@ -11,6 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file classifies database errors. An ordinary error, such as a constraint violation, is left for the application
+// to handle. Other errors fail the whole run, even if the application ignores them. These include conflicts such as
+// deadlocks, which the caller retries, and unsupported operations that Concordat's stored routines report with
+// SQLSTATEs of class YC.
+
 // The SQLSTATEs of Concordat's routines, and of PostgreSQL.
 const (
 	stateProbe          = "YC000"

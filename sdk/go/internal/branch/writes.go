@@ -4,7 +4,7 @@ package branch
 // may call a function that writes, so only the database can confirm that there were no writes.
 type Writes struct {
 	ReadOnly bool // writes are forbidden
-	Wrote    bool // a write or lock is known; if false, the database must be asked
+	Wrote    bool // it is known to have written or locked rows; if false, ask the database
 
 	counters []string // the write counters before the first read, if the dialect uses counters
 }
@@ -12,8 +12,8 @@ type Writes struct {
 // Restart discards the counters when another transaction is about to run, so that its writes are not counted here.
 func (w *Writes) Restart() { w.counters = nil }
 
-// BeforeRead records the baseline for HasWritten before a statement that looks like a read. Pass tx if HasWritten may
-// be called for it. An error marks the branch as lost.
+// BeforeRead records the baseline for HasWritten before a statement that looks like a read. tx is the local transaction
+// to be checked later, or nil if only the whole request will be. An error marks the branch as lost.
 func (b *Branch) BeforeRead(tx *Writes) error {
 	return b.LoseAfter(b.protocol.beforeRead(b.scope.Ctx, tx))
 }

@@ -34,7 +34,7 @@ func NewClient(at *cluster.Client, keys wire.Keys, tracer wire.Tracer) *Client {
 
 // Options configure one transaction. See the corresponding With functions in package concordat.
 type Options struct {
-	ID         string // the chosen id, or else the id generated for the current run
+	ID         string // the id passed to WithID, or else the id generated for the current run
 	ChosenID   bool
 	Timeout    time.Duration
 	MaxRetries int

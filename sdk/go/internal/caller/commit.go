@@ -11,6 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file ends a run, using two requests of the cluster's API. Submit passes the receipts of the prepared branches
+// and asks the cluster to commit. Release tells the cluster that the caller has given up, so that the branches can be
+// rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not roll
+// back its own branches until the cluster confirms an abort.
+
 // abandon rolls back a run whose Submit was never sent.
 func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *request.Request) {
 	r.Close()
@@ -46,7 +51,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	}
 
 	body := t.submission(st, r)
-	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close) // r.Close frees the connections if it must be resent
+	// If the Submit has to be resent, r.Close first returns the connections to their pools.
+	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close)
 	result := cluster.Result{ID: t.ID}
 
 	switch {
@@ -56,8 +62,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	case err == nil: // ABORT
 		_ = r.Settle(false)
 		_, aborted := resp.Result(t.ID)
-		// Do not retry a chosen id, which the ABORT has used up, or a heuristic outcome, which may have partly
-		// committed.
+		// Do not retry if the application chose the id, because an aborted id cannot be reused. Do not retry after a
+		// heuristic outcome either, because part of the work may have committed.
 		retry = resp.Reason.Code == "CONFLICT" && !t.ChosenID && !resp.IsHeuristic()
 		return result, retry, aborted
 	case !submit.Sent: // the cluster never received the Submit, so it cannot commit
@@ -118,7 +124,8 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	sum := r.Effects.Summary()
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
 
-	// With a chosen id, only the run distinguishes this Submit from another one with the same payloads.
+	// Name the run if it may have prepared branches. Also name it if the application chose the id, because the cluster
+	// could not otherwise tell this Submit from another with the same id and payloads.
 	if sum.Exposed || t.ChosenID && !t.submitted {
 		body.Run = r.Run
 		body.Held = t.Hold

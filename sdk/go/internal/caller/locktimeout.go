@@ -6,6 +6,9 @@ import (
 	"time"
 )
 
+// Two transactions can deadlock across two databases, with each database seeing only an ordinary lock wait. The library
+// breaks such deadlocks with lock timeouts: the run that times out first rolls back and is retried.
+
 // deadlockMemory is how long transactions use short lock timeouts after one with the same name has timed out.
 const deadlockMemory = 10 * time.Second
 
@@ -38,8 +41,8 @@ func (s *suspects) contains(name string) bool {
 //
 // Two needs compete. To acquire a heavily contended row, a run must stay in the database's lock queue, which calls for
 // a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly calls for a
-// short timeout. Runs therefore use a long timeout until their name becomes a suspect. Random jitter lets one side of a
-// deadlock survive.
+// short timeout. Runs therefore use a long timeout by default, and a short one if a transaction with the same name has
+// recently timed out. Random jitter lets one side of a deadlock survive.
 func (t *transaction) lockTimeout(timeout time.Duration) (_ time.Duration, suspicious bool) {
 	switch {
 	case !t.mayRetry():

@@ -1,7 +1,8 @@
 package caller
 
-// The cluster knows nothing about a transaction that rolls back before its Submit, so the caller reports it for
-// 'concordat tx list' and the console. Reports omit SQL values and error messages, which may contain personal data.
+// The cluster knows nothing about a transaction that rolls back before asking to commit (the Submit request), so the
+// caller reports it for 'concordat tx list' and the console. Reports omit SQL values and error messages, which may
+// contain personal data.
 
 import (
 	"cmp"

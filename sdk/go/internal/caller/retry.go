@@ -15,7 +15,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-const maxRepeatedCall = 3 // the retry limit for second-call failures that a proxy may have caused
+// After a conflict, such as a deadlock, the transaction function is executed again as a new run. This file contains the
+// retry loop, which uses exponential backoff with jitter.
+
+// maxRepeatedCall limits the retries after an ErrSecondCall that a proxy may have caused by sending one call twice.
+const maxRepeatedCall = 3
 
 // repeat runs f until a run commits, fails permanently, or exhausts the retry limit or deadline.
 func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (cluster.Result, error) {
@@ -39,8 +43,8 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 			return result, cause.Because(t.adviceToRetry(cause))
 		}
 
-		// In test mode, ctx has no default deadline, so enforce it here. The first retry is exempt, since it may be
-		// forced.
+		// In test mode, ctx does not expire after defaultDeadline, so enforce that limit here. The first retry is
+		// exempt, because it may come from the ForceRetry option.
 		testIsOverdue := t.test != nil && t.retries > 0 && time.Since(t.begun) > defaultDeadline
 		if testIsOverdue || !contexts.Sleep(ctx, t.backoff()) {
 			break
@@ -53,7 +57,7 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 
 func (t *transaction) mayRetry() bool { return t.retries < t.MaxRetries }
 
-// adviceToRetry returns the advice to append when no retries remain. It returns nil for a second call, which usually
+// adviceToRetry returns the advice to append when no retries remain. It returns nil for ErrSecondCall, which usually
 // recurs in every run and comes with its own advice.
 func (t *transaction) adviceToRetry(cause error) error {
 	if errors.Is(cause, wire.ErrSecondCall) {
@@ -83,8 +87,9 @@ func interrupted(err error) bool {
 	return !slices.ContainsFunc([]error{wire.ErrUnknownOutcome, wire.ErrAlreadyCommitted, wire.ErrAborted, wire.ErrMissingReceipt}, func(kind error) bool { return errors.Is(err, kind) })
 }
 
-// looksRepeated reports whether the failure is a second call for which the caller never saw a first call. In that case,
-// a proxy probably sent the call twice, and a retry may succeed.
+// looksRepeated reports whether a service found that the run had already used its database (ErrSecondCall), although
+// the caller knows of no earlier call to that database. In that case, a proxy probably sent the call twice, and a retry
+// may succeed.
 func looksRepeated(failure *wire.Failure, r *request.Request) bool {
 	known := slices.Concat(wire.Participants(r.Effects.Summary().Receipts), r.Calls.ProtectedReads())
 	return failure.Kind == wire.ErrSecondCall && !slices.Contains(known, failure.Participant())

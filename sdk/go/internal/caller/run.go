@@ -12,6 +12,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file executes one run of a transaction. It waits until the cluster has a leader, calls the application's
+// function, prepares the caller's own branches, and asks the cluster to commit. Finally, it invokes the callbacks that
+// match the outcome. The loop that starts another run after a conflict is in retry.go.
+
 // run executes f once and tries to commit. If retry is true, the error is a *wire.Error and another run may succeed.
 func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_ cluster.Result, retry bool, _ error) {
 	if t.test != nil {
@@ -38,7 +42,8 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	lockTimeout, suspicious := t.lockTimeout(timeout)
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
 	run.Serializable = t.isSerializable()
-	onePhase := t.OnePhase && !t.ChosenID // idempotency depends on the cluster's log
+	// WithID rules out a one-phase commit, because only the cluster's log can detect a repeated id.
+	onePhase := t.OnePhase && !t.ChosenID
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 	t.lastCalls = &r.Calls.Log

@@ -27,8 +27,10 @@ type transaction struct {
 	retries       int
 	repeatedCalls int
 
-	committed   bool
-	unlogged    *cluster.Status       // the last run's Status if its rollback must be reported, or nil
+	committed bool
+	// unlogged is set if the last run rolled back without the cluster logging it, and identifies the node to which the
+	// rollback should be reported. Otherwise it is nil.
+	unlogged    *cluster.Status
 	lastFailure cluster.FailureReport // why the most recent failed run failed
 	lastCalls   *wire.CallLog         // the calls made by the last run
 }

@@ -8,16 +8,17 @@ import (
 )
 
 // A machine that dies does not close its connections. A request sent to it would wait for its full timeout while the
-// run holds locks. Slowness alone proves nothing, however, since a Submit may be waiting for a vote. While any request
-// is slow, the client therefore probes all nodes for evidence of a failover. See "Following a failover" in
-// docs/design/libraries/cluster.md.
+// run holds locks. Slowness alone proves nothing, however, since a commit request may be waiting for a participant's
+// vote. While any request is slow, the client therefore probes all nodes for evidence of a failover. See "Following a
+// failover" in docs/design/libraries/cluster.md.
 const (
 	slowAfter     = 500 * time.Millisecond // when a try starts to count as slow
 	probeInterval = 100 * time.Millisecond // the time between probes of an address
 	silentAfter   = 10                     // consecutive unanswered probes that mark an address as unresponsive
 )
 
-// failureDetector probes the nodes on behalf of all of a client's slow tries, for as long as there are any.
+// failureDetector probes the nodes for as long as any try (a single transmission of a request) is slow. All of a
+// client's requests share one detector.
 type failureDetector struct {
 	mu      sync.Mutex
 	waiting map[*slowTry]struct{}
@@ -26,12 +27,12 @@ type failureDetector struct {
 }
 
 type slowTry struct {
-	status *Status // the Status under which the try was sent
+	status *Status // the client's view of the cluster when it sent the try
 	giveUp context.CancelCauseFunc
 }
 
-// watch returns the context for a try sent under st. The context is cancelled if the request should be resent to
-// another node. Call stop when the try ends.
+// watch returns the context for a try sent to the node that st describes. The context is cancelled if the request
+// should be resent to another node. Call stop when the try ends.
 func (c *Client) watch(ctx context.Context, st *Status) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(slowAfter, func() {
@@ -110,8 +111,9 @@ func (c *Client) learn(news *Status, err *TryError) {
 	}
 }
 
-// reasonToGiveUp returns why a try sent under old should be cancelled, or nil if it should keep waiting. news is a
-// fresh Status that names a leader.
+// reasonToGiveUp returns why a try should be cancelled, or nil if it should keep waiting. old is the Status from when
+// the try was sent, and news is a fresh Status that names a leader. silent means that the try's node has stopped
+// answering probes.
 func reasonToGiveUp(old, news *Status, silent bool) error {
 	switch {
 	case news.ClusterID != old.ClusterID || news.Timeline != old.Timeline:

@@ -8,6 +8,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file chooses the node to which the client sends its requests. The client asks all configured nodes for their
+// Status, picks the leader or a node that can forward to it, and caches the choice until it expires or a request fails.
+// New runs wait while there is no leader, or while an earlier commit request (a Submit) remains unanswered.
+
 const statusAge = 10 * time.Second // how long a Status is cached
 
 // Status is a node's description of the cluster.

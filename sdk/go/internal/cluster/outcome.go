@@ -8,6 +8,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file looks up transactions in the cluster, and converts the outcomes that the cluster reports into the results
+// and errors that the application sees.
+
 // Result describes a transaction. See concordat.Result for the fields.
 type Result struct {
 	ID        string
@@ -17,7 +20,8 @@ type Result struct {
 	Results   map[string]json.RawMessage
 }
 
-// Response is the response to a Submit, a Release, a Get or a Check.
+// Response is the cluster's answer to a request to commit (Submit), abandon a run (Release), look up a transaction
+// (Get), or test whether an id is unused (Check).
 type Response struct {
 	Outcome   string
 	Heuristic string
@@ -89,7 +93,8 @@ func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 	}
 }
 
-// CheckID returns nil if the chosen id is unused. It waits while another transaction with that id is undecided.
+// CheckID returns nil if an id that the application chose is unused. It waits while another transaction with that id is
+// undecided.
 func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 	for tries := 0; ; tries++ {
 		var resp Response

@@ -11,6 +11,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
 )
 
+// A request to the cluster is resent, possibly to another node, until it gets a definitive answer. Each transmission is
+// called a try. A try that timed out may still take effect, so the client tracks what may have been delivered. The
+// caller needs that to tell a certain rollback from an unknown outcome.
+
 // Delivery summarizes what may have happened across all tries of a request.
 type Delivery struct {
 	Sent       bool // at least one try may have reached a node

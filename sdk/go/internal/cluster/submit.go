@@ -9,6 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file implements the three requests with which a caller ends a transaction. Submit asks the cluster to commit.
+// Release abandons a run, so that its prepared branches are rolled back promptly. Report describes a rollback for
+// display in the console.
+
 const reportTimeout = time.Second
 
 // Submission is the body of a Submit, a Release or a Report.

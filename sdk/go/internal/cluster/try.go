@@ -17,6 +17,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A try is a single HTTP request to one node. This file sends it and classifies its failure: whether the request may
+// have taken effect, and whether it is worth resending. The loop that resends it is in repeat.go.
+
 const maxResponse = 32 << 20
 
 // TryError describes the failure of one attempt to send a request.

@@ -13,7 +13,13 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A miss is a try that has reached a replica other than the holder.
+// A hold is an open database transaction in one replica of a service, called the holder. Later calls in the run must
+// reach that replica, but a load balancer may send them to any other. Each call therefore carries tickets, which are
+// tokens that name the holders. The wrong replica rejects the call, and the code in this file resends it. Each
+// transmission is called a try.
+
+// A miss is a try that reached a replica other than the holder. The sender starts pausing between tries after
+// unpausedMisses, and gives up after maxMisses.
 const (
 	maxMisses      = 256
 	unpausedMisses = 32
@@ -46,7 +52,8 @@ type Exchange struct {
 	end string // wire.Prepare, wire.Drop, or empty for an ordinary call
 }
 
-// Run returns the last reply and its verified header. The error is a *wire.Failure if Run gave up, or else ctx's.
+// Run returns the last reply and its verified header. The error is a *wire.Failure if Run gave up, or ctx.Err() if the
+// context ended first.
 func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	var (
 		misses, missesInARow, refusals int
@@ -94,7 +101,8 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	}
 }
 
-// tryUntilConnected skips the dead replicas that a load balancer may choose while the run has a hold.
+// tryUntilConnected sends the request. If the run has a hold, it also resends after a connection failure, because the
+// load balancer may have picked a dead replica while the holder is still alive.
 func (e Exchange) tryUntilConnected(ctx context.Context, newConnection bool) (wire.Reply, wire.Response) {
 	hasHold := e.From.Holding && len(e.Tickets) > 0
 	giveUpAt := e.From.Remaining() / 2

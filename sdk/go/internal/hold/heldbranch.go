@@ -8,6 +8,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
+// A held branch is a database transaction that stays open across several calls to a service. Each call borrows the
+// branch and sets a savepoint first, so the call can be undone if it fails or its response is lost. The hold numbers
+// its calls, which it records as steps. Not every call uses every database, so each branch tracks which steps its
+// savepoints belong to.
+
 // A heldBranch is a branch together with the calls that have used it, so that later calls can be rolled back.
 type heldBranch struct {
 	*localtx.Branch
@@ -18,7 +23,8 @@ type heldBranch struct {
 type heldCall struct {
 	step int // the call's index in Hold.steps
 
-	// These are set when the call ends.
+	// These are set when the call ends. wrote and watched preserve the branch's Writes.Wrote and Watched, which are
+	// reset for each call.
 	ended, wrote, watched bool
 	lostLocks             bool // a local rollback released row locks on which the caller still relies
 }
@@ -105,8 +111,8 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	case kept < 0:
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
-		// Keep the branch and its snapshot. The sender of the discarded call may have turned its reads into a 404 that
-		// the caller relies on.
+		// Undo the writes, but keep the branch and its snapshot. The service that made the discarded call may have used
+		// the result to answer 404, and the caller may act on that answer.
 		b.setCalls([]heldCall{{step: 0, ended: true}})
 		return b.RewindCalls(ctx, 1, true)
 	case kept == 0:

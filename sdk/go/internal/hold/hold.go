@@ -2,7 +2,8 @@
 //
 // A service normally prepares its branch before it responds. A prepared branch accepts no more statements, so a second
 // call could not see the first call's writes. With a hold, the service leaves the branch open and returns a ticket
-// instead of a receipt. The ticket names the replica and the latest call, or step.
+// instead of a receipt. Each call that the hold serves is recorded as a step, and the ticket is a token that names the
+// replica and the latest step.
 //
 // For example, a caller creates an order and then adds a line to it:
 //
@@ -48,7 +49,9 @@ type Hold struct {
 	cancel func()
 	ended  chan struct{}
 
-	dropPatience atomic.Int64 // how long an end=drop request can wait for downstream holds, as a time.Duration
+	// dropPatience is how long a request to roll back this hold can wait for downstream services to roll back their
+	// holds, as a time.Duration.
+	dropPatience atomic.Int64
 
 	// turn is the lock held by the request being served, and guards the fields below. A request must acquire its own
 	// lock before this one.
@@ -59,7 +62,9 @@ type Hold struct {
 	timer    *time.Timer   // fires at the deadline; nil before the first step
 	steps    []step
 	branches []*heldBranch
-	reads    []*branch.ProtectedReads // one per request served; filled in as branches and remote holds end
+	// reads contains one entry per request served. It lists the databases that the request read, so that the caller can
+	// detect a lost update if the hold is rolled back.
+	reads []*branch.ProtectedReads
 }
 
 // Work is what a call adds to its hold, apart from its database changes.

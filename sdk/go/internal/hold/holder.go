@@ -12,6 +12,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file matches incoming requests to the holds that this process keeps open. After each call, the service returns a
+// ticket: a token that names the service, this replica (the holder) and the call (a step of the hold). The run's next
+// request presents that ticket to continue in the same database transactions. A final request, with end=prepare or
+// end=drop in its header, prepares the hold or rolls it back.
+
 // These errors ask the sender to try again. The handler has not run, and the run has not failed.
 var (
 	ErrElsewhere = errors.New("concordat: another replica holds the work of this transaction")
@@ -92,7 +97,9 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 		return Admission{SecondCallAdvice: wire.AdviceMaxHolds}, nil
 	case h.name == "":
 		return Admission{}, wire.RollbackOnly("this service cannot hold, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
-	case ticket.State == wire.Busy: // a call back into this service; waiting for the hold would deadlock
+	case ticket.State == wire.Busy:
+		// This service is waiting for one of its own calls, which has now called back into it. Waiting for the hold
+		// would deadlock.
 		return Admission{SecondCallAdvice: wire.AdviceCallBack}, nil
 	case len(tickets) > maxTickets:
 		return Admission{}, tooManyTickets()
@@ -153,8 +160,9 @@ func (h *Holder) forget(ended *Hold) {
 	maps.DeleteFunc(h.bySteps, func(_ string, other *Hold) bool { return other == ended })
 }
 
-// Drop handles an end=drop request by rolling back the hold. The response lists the hold's protected reads. If the hold
-// had already ended, those reads are unknown, and the response reports a conflict.
+// Drop handles an end=drop request by rolling back the hold. The response lists the databases in which a later write
+// could cause a lost update (see branch.ProtectedReads). If the hold had already ended, those reads are unknown, and
+// the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
 	if found == nil || found.ctx.Err() != nil {

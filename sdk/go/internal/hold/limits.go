@@ -8,9 +8,12 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A hold occupies a database connection between calls, adds a savepoint for every call, and adds a token (its ticket)
+// to the run's headers. The limits in this file bound all three.
+
 const (
 	maxSteps        = 256 // calls per hold
-	maxTickets      = 32  // holding services per run
+	maxTickets      = 32  // services with a hold, per run
 	defaultMaxHolds = 8   // held branches in a pool of unlimited size
 )
 

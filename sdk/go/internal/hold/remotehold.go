@@ -1,7 +1,9 @@
 package hold
 
-// This file implements the calling side of holds. The request whose call began a hold must also end it, because only
-// that request knows the service's address.
+// This file implements the calling side of holds. A service that keeps its branch open returns a ticket, a token that
+// identifies the hold and its latest call. To end the hold, the library sends the ticket back in an OPTIONS request
+// that asks the service either to prepare the work or to drop it (roll it back). The request whose call began the hold
+// must do this, because only that request knows the service's address.
 
 import (
 	"context"
@@ -45,7 +47,8 @@ func NewRemote(ctx context.Context, from *Sender, ticket wire.Ticket, headers ht
 // Name returns the service's name.
 func (h *Remote) Name() string { return h.ticket.Name }
 
-// Prepare asks the service to prepare the work up to its ticket. See Exchange.Run for the results.
+// Prepare asks the service to prepare the work of all calls up to and including the call that its ticket names. See
+// Exchange.Run for the results.
 func (h *Remote) Prepare(from *Sender, tickets wire.Tickets) (wire.Reply, wire.Response, error) {
 	return h.ending(from, tickets, wire.Prepare).Run(from.Ctx)
 }
@@ -54,8 +57,9 @@ func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange
 	return Exchange{From: from, Send: h.send, Method: http.MethodOptions, Header: h.header, Repeatable: true, Tickets: tickets, end: end}
 }
 
-// DropAll asks services to roll back their holds, waiting for patience or dropTimeout, whichever is longer. Unreachable
-// holds are left to the agents. Each hold's protected reads are recorded in the request that began it.
+// DropAll asks services to roll back their holds, waiting for patience or dropTimeout, whichever is longer. If a
+// service is unreachable, its database's agent ends the hold instead. Each service reports which databases it had read,
+// and DropAll records them so that a later write cannot cause a lost update (see branch.ProtectedReads).
 func DropAll(holds []*Remote, patience time.Duration) {
 	var group sync.WaitGroup
 	for _, h := range holds {

@@ -10,6 +10,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A hold records each call that it serves as a step, and returns the step's id to the caller in a token called a
+// ticket. The next request presents the last ticket that the caller received, which tells the service which responses
+// arrived. For example, if the hold has three steps and a request presents the ticket for step 2, the caller never saw
+// step 3 succeed, so that step is rolled back.
+
 func (h *Hold) indexOf(id string) int {
 	return slices.IndexFunc(h.steps, func(s step) bool { return s.id == id })
 }
@@ -57,7 +62,8 @@ func (h *Hold) UndoCall() bool { return h.rewind(len(h.steps)) }
 // UndoAll rolls back the work of all calls.
 func (h *Hold) UndoAll() { h.rewind(0) }
 
-// TakeOver transfers the work of all steps to the end=prepare request. done is the ticket for that request's response.
+// TakeOver transfers the work of all steps to the request that will prepare the hold. That request returns the ticket
+// done, which tells the caller that the hold is prepared.
 func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
 	for _, b := range h.branches {
 		b.joinCalls(scope)

@@ -7,6 +7,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A service that keeps its branch open between calls returns a ticket, a token that identifies the hold and its latest
+// call. Any service in the run may call that service next, so tickets travel in both directions: a request sends all
+// the tickets it knows with each call, and passes new tickets back in its own response. Once a hold is prepared, its
+// ticket is marked as done.
+
 // Remotes is a request's view of the holds in other services: their tickets, and the holds that this request must end.
 // It is safe for concurrent use, and the zero value is ready to use.
 type Remotes struct {
@@ -74,8 +79,8 @@ func (r *Remotes) Take() []*Remote {
 	return holds
 }
 
-// CheckDone verifies, in the caller, that every hold has been prepared. The application saw the work behind each ticket
-// succeed, so committing without one would break atomicity.
+// CheckDone verifies, in the caller, that every hold has been prepared. The application saw the calls in each hold
+// succeed, so committing without their work would break atomicity.
 func (r *Remotes) CheckDone() *wire.Failure {
 	for _, t := range r.Known() {
 		if t.State != wire.Done {
@@ -86,8 +91,9 @@ func (r *Remotes) CheckDone() *wire.Failure {
 	return nil
 }
 
-// ExpectsTickets reports whether an ordinary call may return these tickets. Unexpected tickets represent work that this
-// request would never prepare.
+// ExpectsTickets reports whether the tickets returned by an application's call are valid. They are invalid if the call
+// did not ask for a hold, or if a service's ticket is or was marked as busy or done. Such tickets stand for work that
+// this request would never prepare.
 func (s *Sender) ExpectsTickets(returned, sent wire.Tickets) bool {
 	return !slices.ContainsFunc(returned, func(t wire.Ticket) bool {
 		before, _ := sent.Find(t.Name)

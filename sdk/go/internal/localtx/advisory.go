@@ -1,8 +1,9 @@
 package localtx
 
 // An application releases a PostgreSQL session lock once it believes that its work has committed. In a branch, that is
-// too early: the next lock holder would not see the work yet. The keep_locks routine therefore acquires the lock a
-// second time, and the prepare converts it to a transaction-level lock.
+// too early: the next lock holder would not see the work yet. Concordat's stored routine keep_locks therefore acquires
+// the advisory lock a second time, so that it survives the application's unlock. Just before the branch is prepared,
+// the lock is converted to a transaction-level lock, which lasts until the global commit.
 
 // advisoryLocks tracks a branch's session locks across all its calls.
 type advisoryLocks struct {

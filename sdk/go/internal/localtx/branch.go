@@ -160,7 +160,8 @@ func (b *Branch) CommitOnePhase(ctx context.Context) error {
 // close returns the cleanup SQL to send before the prepare. It also discards the connection if its session state could
 // leak into the pool.
 func (b *Branch) close() []string {
-	// Settings restored between calls stay restored only until the prepare, so any change in a hold could leak.
+	// Close the connection if the application has not yet reset a setting that it changed. In a hold, close it after
+	// any change, because the values that the library restores between calls last only until the branch is prepared.
 	if b.session.resetIsPending() || b.IsHeld() && b.session.changed() {
 		b.Discard()
 	}

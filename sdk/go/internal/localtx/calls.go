@@ -45,7 +45,9 @@ func (b *Branch) BeginCall() error {
 // EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
 // locks on which its caller may still rely.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	if b.Writes.Wrote { // a hidden write in this call must not be attributed to a later call's shared reads
+	// The database may have seen a write that the SQL did not show. Record that, so that it is not blamed on the
+	// queries of a later call (see sharedreads.go).
+	if b.Writes.Wrote {
 		b.history = max(b.history, mayHaveWritten)
 	}
 	if b.TracksSettings {
@@ -84,7 +86,8 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	b.savepoint = absent
 	b.deferred = nil
 	b.shared = sharedReads{}
-	b.history = max(b.history, mayHaveWritten) // the database still counts a hidden write after its rollback
+	// The call may have written through a function or view, which the database remembers even after the rollback.
+	b.history = max(b.history, mayHaveWritten)
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false
 	}

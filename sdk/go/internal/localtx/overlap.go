@@ -1,7 +1,8 @@
 package localtx
 
-// Local transactions that are open at the same time share the branch's connection. They do not block each other, and
-// rolling back one would undo the other. Only one of them, the current transaction, therefore has savepoints.
+// This file handles local transactions that are open at the same time in one request. They share the branch's
+// connection, so they do not block each other, and rolling back to one transaction's savepoint would undo the other's
+// work too. Only one of them at a time, called the current transaction, therefore has savepoints in the database.
 //
 // Suppose that A is current, and B sends a statement:
 //

@@ -12,6 +12,13 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file implements the application's Begin, Commit and Rollback inside a branch. A local transaction sets a
+// savepoint before its first statement. Rollback returns to that savepoint, while Commit leaves the work in the branch
+// until the global commit.
+//
+// If several local transactions are open, only one of them, the current transaction, has a savepoint. The others are
+// suspended; see overlap.go. The request lock, which serializes a request's statements, is in turns.go.
+
 // ErrTxAborted is returned by a Commit that had to roll back instead.
 var ErrTxAborted = errors.New("concordat: the transaction was rolled back, because one of its statements had failed")
 
@@ -48,7 +55,7 @@ type Tx struct {
 	settings  localSettings
 
 	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
-	changedRows bool // it sent any other kind of write; likewise
+	changedRows bool // it sent any other kind of write; tracked only by checkReleasedLocks
 
 	stale       bool // another transaction committed a write after this one read
 	overdue     bool // another transaction has waited for it for the full lock timeout

@@ -9,6 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// Suppose that a handler takes two connections from its pool and runs SET ROLE on the first. Normally the second is
+// unaffected, but inside a run both map to the branch's single database session. This file tracks which connection
+// changed the session, and fails the run if another would inherit the change.
+
 // A Handle represents a connection as the application sees it, from checkout to release. The application expects each
 // connection to have its own database session, but all handles in a branch share one.
 type Handle struct {
@@ -27,7 +31,7 @@ func (h *Handle) Release() { h.released.Store(true) }
 // ChangedSession reports whether a statement on this handle has changed the state of the session.
 func (h *Handle) ChangedSession() bool { return h.changedSession.Load() }
 
-// routing returns the context that the pool would have seen for this handle.
+// routing returns the context from which the pool's hooks would have selected a tenant for this connection.
 func (h *Handle) routing(ctx context.Context) context.Context {
 	if h.AcquiredWith == nil {
 		return ctx

@@ -2,12 +2,15 @@ package localtx
 
 import "encoding/hex"
 
-// localSettings tracks one transaction's SET LOCAL values. PostgreSQL keeps them when a savepoint is released, so the
-// next local transaction would inherit a tenant or role. Stored routines therefore save and restore the previous
-// values. They also compare the settings listed in the database, to detect changes made by functions. A branch that
-// needs neither skips these routines; see Branch.TracksSettings.
+// localSettings tracks one local transaction's SET LOCAL values. Inside a branch, a commit only releases a savepoint,
+// and PostgreSQL keeps those values, so the next local transaction would inherit a tenant or role. The library
+// therefore calls stored routines to save and restore the previous values.
+//
+// A stored function can also change a setting without the SQL showing it. To detect this, the routines compare the
+// settings listed in the concordat.setting table. A branch skips the routines if that table is empty and no statement
+// changes a setting; see Branch.TracksSettings.
 type localSettings struct {
-	suspended string // the transaction's values, hex-encoded, while it is suspended
+	suspended string // the transaction's values, hex-encoded, while another transaction uses the connection
 	changes   int
 }
 
@@ -74,7 +77,7 @@ func (tx *Tx) suspendSettings() error {
 }
 
 // endSettings reverts the settings of a committing transaction. The SQL is deferred until the next savepoint or the
-// prepare. For shared reads, closeSharedReads does this instead.
+// prepare. For queries that share a savepoint, closeSharedReads does this instead.
 func (tx *Tx) endSettings() {
 	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())

@@ -2,7 +2,8 @@ package localtx
 
 // In PostgreSQL, an error aborts the whole transaction, so each statement needs a savepoint to let the application
 // handle the error and continue. That would double the round trips of a read-heavy request. Consecutive plain reads
-// outside local transactions therefore share one savepoint, until the branch first writes.
+// (queries with no visible side effects) outside local transactions therefore share one savepoint, until the branch
+// first writes.
 //
 // If one read fails, the rollback also undoes the earlier reads. That is harmless unless one had a hidden write, for
 // example through a view. The database can detect this case, because the branch had not written before.
@@ -64,8 +65,9 @@ func (b *Branch) askHistory() error {
 	return b.LoseAfter(err)
 }
 
-// noteInHistory records a statement that is about to be sent. A read inside a local transaction counts as a possible
-// write, because our error message advises moving reads with hidden writes there.
+// noteInHistory updates the branch's write history for a statement that is about to be sent. A read inside a local
+// transaction counts as a possible write. Otherwise, an application that followed the advice in endSharedRead's error,
+// and moved a query with side effects into its own transaction, could still get that error.
 func (s *Statement) noteInHistory() {
 	switch b := s.branch; {
 	case s.traits.Write:

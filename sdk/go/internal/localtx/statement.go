@@ -11,6 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// Every application statement in a run passes through Scope.Do. It scans the SQL, rejects what cannot work inside a
+// branch, and sets the savepoint of the statement's local transaction. A statement outside a local transaction gets an
+// implicit one, which emulates autocommit. A query's rows may still be open when Do returns, so the final bookkeeping
+// in CompleteStatement can be delayed until the connection is needed again.
+
 // Source identifies the pool, connection and transaction on which the application sent a statement.
 type Source struct {
 	Pool   *branch.Pool
@@ -168,8 +173,8 @@ func (s *Statement) enter(writer *Tx) (err error) {
 	switch {
 	case b.current == tx:
 	case tx.aborted:
-		// Its failed statement ran beside a writer and was rolled back, so the database no longer knows that this
-		// transaction is aborted.
+		// An earlier statement of this transaction failed while running inside another transaction's savepoint. It was
+		// rolled back at once, so the database would not reject this statement as it normally does after an error.
 		err = b.scope.Failures.Fail(Overlap("one goes on after its statement has failed while another had written"))
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
@@ -213,7 +218,8 @@ func (s *Statement) record() error {
 		tx.countWriter()
 		return nil
 	}
-	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone { // nothing will check its writes
+	// No other transaction is open and writes are allowed, so only the request as a whole needs write detection.
+	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone {
 		return b.BeforeRead(nil)
 	}
 	return b.BeforeRead(&tx.Writes)

@@ -9,8 +9,13 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Turns serializes a request's statements, and rejects new work once the request has failed or ended. A goroutine has
-// its turn while it holds the request lock. Turns is safe for concurrent use.
+// A handler may send statements from several goroutines, but a branch has only one connection. The statements therefore
+// take turns by acquiring a per-request lock, the request lock. A statement counts as admitted from the moment it
+// starts waiting for that lock. A request ends in two stages: first it admits no new statements and lets the admitted
+// ones finish, and then it rejects everything.
+
+// Turns serializes a request's statements, and rejects new work once the request has failed or ended. It is safe for
+// concurrent use.
 type Turns struct {
 	ctx      context.Context
 	id       string // the transaction id

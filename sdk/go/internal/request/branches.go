@@ -15,6 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A request begins a branch the first time that it uses a wrapped pool, and sends all later statements for that pool to
+// the same branch. When the request ends, its branches are prepared or rolled back in parallel. If the service keeps
+// its branches open between calls, they belong to the hold, and the request only borrows them.
+
 // Branches holds a request's database transactions, one branch per pool. The exported methods are safe for concurrent
 // use. Methods that access list or hold require the request lock; see localtx.Turns.
 type Branches struct {
@@ -181,8 +185,8 @@ func (bs *Branches) prepare() error {
 		err := b.Prepare(ctx)
 		bs.effects.addOwn(b.Branch)
 
-		// Roll back immediately to avoid a deadlock. The validation of our other branches may be waiting for a run that
-		// is waiting for this branch.
+		// Roll back immediately to avoid a deadlock. Our other branches are being checked for serializability, and that
+		// check may be waiting for another run, which in turn is waiting for this branch.
 		if err != nil && bs.scope.Serializable {
 			b.Rollback(ctx)
 		}
@@ -229,8 +233,8 @@ func (bs *Branches) leaveHold() {
 	bs.list = nil
 }
 
-// toWatch selects the branch to poll for the outcome. It prefers a branch that wrote, because a read-only branch may be
-// on a replica that cannot prepare.
+// toWatch selects the branch that a service polls to learn the outcome for its callbacks. It prefers a branch that
+// wrote, because a read-only branch may be on a replica that cannot prepare.
 func (bs *Branches) toWatch() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {

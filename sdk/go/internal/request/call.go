@@ -15,6 +15,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file handles outgoing calls. Each call carries the run's signed header, and the service answers with a signed
+// header that accounts for its work. That header contains receipts for prepared branches, or tickets, which identify
+// branches that the service holds open for later calls. A successful response without the header fails the run, because
+// the service may have committed its work outside the transaction.
+
 // Calls sends a request's calls to other services, and collects their receipts and tickets. It is safe for concurrent
 // use.
 type Calls struct {
@@ -27,10 +32,10 @@ type Calls struct {
 	test, inService bool
 
 	remotes    hold.Remotes
-	turn       chan struct{} // a lock that serializes the calls of a holding run
+	turn       chan struct{} // a lock that serializes the calls if the run uses holds
 	inProgress atomic.Int32
 
-	unconfirmed atomic.Bool // some call's reads will not be validated; see serializable.go
+	unconfirmed atomic.Bool // a service did not confirm serializability; see serializable.go
 }
 
 func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, usedPool func() bool, config Config) *Calls {
@@ -209,7 +214,9 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 		return callResult{}, wire.RollbackOnly("the service has refused to join the transaction", nil)
 	case response.Malformed:
 		return callResult{}, missingReceipt()
-	case !wire.Succeeded(status) && response.ReadOnly: // a 404 is the result of a read, which must stay protected
+	case !wire.Succeeded(status) && response.ReadOnly:
+		// The call failed, but the application may act on what it read, as after a 404. Keep the tickets, so that the
+		// next call continues in the same database transaction.
 		return callResult{tickets: response.Tickets, readOnly: true}, nil
 	case !wire.Succeeded(status): // the application sees a failure, so nothing of this call may commit
 		return callResult{}, nil
@@ -224,7 +231,8 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	return callResult{reply.Receipts[0], receipts, response.Tickets, response.ReadOnly}, nil
 }
 
-// secondCallAdvice returns advice for a second-call failure, based on the call log or else on the service's reason.
+// secondCallAdvice suggests a remedy after a service found that the run had already used its database (ErrSecondCall).
+// It infers the cause from the call log if possible, and otherwise uses the service's explanation.
 func (cs *Calls) secondCallAdvice(participant string, response wire.Response) string {
 	own := wire.OwnWork{InCaller: !cs.inService, AskedToHold: cs.sender.Header.Hold, UsedPool: cs.usedPool()}
 	if advice := cs.Log.AdviceAfterSecondCall(participant, own); advice != "" {
@@ -251,7 +259,8 @@ func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
 	return cs.writeAfterProtectedRead()
 }
 
-// ProtectedReads returns the participants in which the request or its calls made protected reads that have ended.
+// ProtectedReads returns the participants that the run must no longer write to. The request or its calls read them at
+// an isolation level that prevents lost updates, but in database transactions that have since ended.
 func (cs *Calls) ProtectedReads() []string { return cs.sender.Reads.Participants() }
 
 // writeAfterProtectedRead returns a failure if the run has read and written one database in two transactions.

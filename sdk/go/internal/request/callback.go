@@ -11,6 +11,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
+// This file implements AfterCommit and AfterRollback. A caller learns the outcome from the cluster, and runs its
+// callbacks directly. A service responds before the outcome is decided and never contacts the cluster, so it polls its
+// database in the background until one of its prepared branches has committed or rolled back.
+
 // AfterCommit registers f to run if both the run and any enclosing local transaction commit.
 func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false) }
 
@@ -21,7 +25,7 @@ func (es *Effects) addCallback(f func(), onRollback bool) error {
 	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
 }
 
-// inheritCallbacks adds the callbacks of a hold's steps.
+// inheritCallbacks takes over the callbacks that the earlier calls in a hold registered.
 func (es *Effects) inheritCallbacks(callbacks []hold.Callback) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -38,7 +42,7 @@ func (es *Effects) hasCallbacks() bool {
 }
 
 // TakeCallbacks removes and returns the request's callbacks. Each runs at most once because it has one owner at a time:
-// a request, a step in a hold, or a goroutine that is polling for the outcome.
+// a request, a hold, or a goroutine that is polling for the outcome.
 func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
 	es.mu.Lock()
 	defer es.mu.Unlock()

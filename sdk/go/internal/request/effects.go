@@ -11,6 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// Suppose that a handler begins a local transaction, calls a service that writes, and then rolls back. The rollback
+// undoes the handler's own statements, but the service's prepared branch would still commit with the run. The same
+// happens if a service succeeds but its response never reaches the application. This file records enough about each
+// call, payload and callback to detect such cases before the request prepares.
+
 // Effects records the work of a request that rolling back to a savepoint cannot undo: calls, payloads and callbacks. It
 // is safe for concurrent use.
 type Effects struct {
@@ -28,7 +33,7 @@ type Summary struct {
 	Receipts []string // the receipts returned by its calls
 	Own      []string // the receipts of its own prepared branches
 	Payloads []wire.Payload
-	Exposed  bool // it made a call or tried to prepare, so prepared branches may exist
+	Exposed  bool // it made a call or tried to prepare, so a rollback may need the cluster's help
 
 	OnePhase branch.OnePhaseOutcome
 }
@@ -91,8 +96,8 @@ func (es *Effects) addOwn(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	// A failed one-phase commit leaves no branch, but should still cause a Release, which alerts the leader that this
-	// database may be refusing branches (F3).
+	// A failed one-phase commit leaves no branch behind. Set Exposed anyway, so that the caller tells the cluster about
+	// the abandoned run. That alerts the leader that this database may be refusing branches (F3).
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
@@ -132,9 +137,9 @@ func (es *Effects) RollBack(from int, goroutine string) {
 	}
 }
 
-// failRedirects discards the work behind earlier redirects when the final request fails. The application sees a single
-// failed call, so none of it may commit. headers contains the redirects' receipts headers. The result reports whether
-// there was any such work.
+// failRedirects discards the work of the earlier requests in a redirect chain when the final request fails. The
+// application sees a single failed call, so none of it may commit. headers contains the redirects' receipts headers.
+// The result reports whether there was any such work.
 func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	es.mu.Lock()
 	defer es.mu.Unlock()

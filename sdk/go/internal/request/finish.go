@@ -11,6 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file ends a request. When the handler or transaction function succeeds, the library first checks that a commit
+// would match what the application saw: for example, no call may still be in progress. It then asks the services in
+// which the request began holds to prepare, and prepares the request's own branches. If a check fails, the work is
+// rolled back.
+
 // MaxReceipts is the maximum number of branches in a run.
 const MaxReceipts = 64
 
@@ -83,7 +88,7 @@ func (r *Request) checkBranchCount() error {
 }
 
 // mayCommitInOnePhase reports whether all of the run's work is in a single local branch (L16). Serializable runs never
-// qualify, because only a prepared branch can be validated.
+// qualify, because only a prepared branch can be checked for serializability across databases.
 func (r *Request) mayCommitInOnePhase() bool {
 	sum := r.Effects.Summary()
 	return r.config.OnePhase && !r.IsSerializable() && len(r.Branches.list) == 1 && !sum.Exposed && len(sum.Payloads) == 0
@@ -109,7 +114,7 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// Check again, now that we know which databases the request itself wrote to.
+	// Repeat the check for lost updates, now that we know which databases the request itself wrote to.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}

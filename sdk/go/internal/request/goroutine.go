@@ -10,6 +10,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// If a handler passes the wrong context to a call or statement, that work commits outside the transaction. As a safety
+// net, the library records which goroutines are executing a run, and rejects work on those goroutines whose context
+// carries no run.
+
 // claims maps each goroutine that is running a handler or transaction function to its *Request. claimCount is the
 // number of active claims.
 var (
@@ -34,7 +38,8 @@ func (r *Request) ClaimGoroutine() (release func()) {
 }
 
 // CheckLostContext returns an error if ctx contains no run although this goroutine is executing one, because the work
-// would then commit on its own. It protects calls and lenient pools, which otherwise accept unmarked contexts.
+// would then commit on its own. It protects outgoing calls and pools with the Lenient option, which otherwise accept
+// any context.
 //
 // Identifying the goroutine requires a stack trace, so the cheaper checks come first.
 func CheckLostContext(ctx context.Context) error {

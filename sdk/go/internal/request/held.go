@@ -1,7 +1,11 @@
 package request
 
-// In a holding run, a service's request ends by becoming a step of its hold instead of being prepared. All methods in
-// this file except enterHold require the request lock.
+// If the caller uses WithHold, a service does not prepare its branches when a handler returns. It keeps them open in a
+// hold, so that the run's next call can continue in the same database transactions. The hold records each finished call
+// as a step. Instead of receipts, the response carries a ticket, a token that names this step. The caller sends the
+// ticket back with its next call, and finally with a request to prepare the hold.
+//
+// All methods in this file except enterHold require the request lock; see localtx.Turns.
 
 import (
 	"context"
@@ -74,10 +78,12 @@ func (in *Incoming) keepFailedCall() error {
 		return r.Failures.Fail(branch.LostConnection(branch.Final(err)))
 	}
 
-	// Withhold all downstream tickets. A ticket covers every step up to its own, so even a read-only ticket could
-	// commit the writes of an earlier call.
+	// If the failed handler called services that wrote, those writes must not commit, so return none of the services'
+	// tickets. Even the ticket of a read-only call is unsafe, because preparing with it would include all earlier calls
+	// to that service.
 	if r.Effects.callsHaveWritten() {
-		r.Calls.unconfirmed.Store(true) // the downstream reads will not be validated either
+		// Without the tickets, those services' reads cannot be checked for serializability either.
+		r.Calls.unconfirmed.Store(true)
 		r.Calls.remotes.SetReturned()
 		hold.DropAll(r.Calls.remotes.Take(), r.Remaining())
 		if f := r.scope.Reads.Failure(); f != nil {
@@ -119,7 +125,8 @@ func (in *Incoming) onlyRead() (bool, error) {
 	return !wrote && !r.Effects.callsHaveWritten(), nil
 }
 
-// takeOverHold transfers the work of all steps to the end=prepare request, which then prepares it like its own work.
+// takeOverHold handles the caller's final request, which asks to prepare the hold. It transfers the work of all earlier
+// calls to this request, which then prepares that work as if it were its own.
 func (in *Incoming) takeOverHold() {
 	r := in.request
 	branches, work, done := r.Branches.hold.TakeOver(r.scope)

@@ -10,6 +10,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A server adapter receives an Incoming from Service.Join, runs the handler, and calls Finish to obtain the receipts
+// for the response. Finish also looks for a common setup mistake. A POST, PUT, PATCH or DELETE, or any request on a
+// route that requires a transaction, is expected to write (see shouldWork). If such a request used no wrapped pool and
+// made no call, it may have written through an unwrapped pool, outside the transaction.
+
 // HasWrapped records whether this process has wrapped any pool or client.
 var HasWrapped atomic.Bool
 
@@ -24,14 +29,14 @@ type Incoming struct {
 	failure      *wire.Failure // the run's failure before Finish was called, or nil
 
 	kept     keptCall
-	readOnly bool // see wasReadOnly
+	readOnly bool // whether the request had nothing to commit; see wasReadOnly
 
 	releaseGoroutine func()                                       // may be nil
 	endSpan          func(attributes map[string]any, failed bool) // set to nil after it is called
 	succeeded        bool
 }
 
-// Finish ends the request's work, and keeps it for the commit if the status is below 400.
+// Finish ends the request's work, and prepares or holds it for the commit if the status is below 400.
 func (in *Incoming) Finish(status int) Answer {
 	in.failure = in.request.Failures.Failure()
 	if in.shouldWork() && in.expectWork(status) {
@@ -75,7 +80,8 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 // Matched reports the pattern that the framework's router has matched.
 func (in *Incoming) Matched(pattern string) { in.pattern = pattern }
 
-// isFirstWarning returns true once per topic, method and pattern, or per configured route if there is no pattern.
+// isFirstWarning reports whether this is the first warning on the topic for the request's method and URL pattern. If
+// the framework reported no pattern, requests are grouped by their configured route.
 func (in *Incoming) isFirstWarning(topic string) bool {
 	_, warned := in.route.warned.LoadOrStore([3]string{topic, in.method, in.pattern}, true)
 	return !warned
@@ -90,7 +96,7 @@ func (in *Incoming) warnOfNoWork() {
 		in.method, in.path, in.request.ID)
 }
 
-// Withdraw rolls back the work that Finish kept. status is the response's actual status.
+// Withdraw rolls back the work that Finish prepared or held. status is the response's actual status.
 func (in *Incoming) Withdraw(status int) Answer {
 	if status >= http.StatusBadRequest || in.wasReadOnly() {
 		return Answer{Status: status, Receipts: in.withdraw(in.failure)}

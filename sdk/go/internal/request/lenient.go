@@ -11,6 +11,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// By default, a wrapped pool is strict: it rejects a statement that lacks its request's context, because the statement
+// would commit outside the transaction. With the Lenient option, the pool executes the statement and logs where it came
+// from. This lets developers find and fix such call sites while migrating an existing application.
+
 // seenStacks contains the call stacks that have used a lenient pool without a context, so that each is symbolized only
 // once. loggedPlaces contains the resulting call sites. One call site can produce several stacks inside an ORM.
 var seenStacks, loggedPlaces sync.Map

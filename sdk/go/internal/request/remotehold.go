@@ -9,6 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// If the run uses WithHold, a called service keeps its branch open and returns a ticket, a token that identifies the
+// hold, instead of a receipt. Before the run can commit, each hold must be prepared with one more request, sent as
+// OPTIONS to the URL of the first call. The request that made that first call is responsible for sending it.
+
 // noteNewHold records how to reach the service if the call began a hold there. A service lists its own ticket first.
 func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets) {
 	if len(returned) == 0 {

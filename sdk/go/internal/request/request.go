@@ -80,8 +80,9 @@ func Start(ctx context.Context, config Config) *Request {
 
 func (c Config) inService() bool { return c.Incoming != nil }
 
-// writeMayFollow reports whether the caller could still base a write on this request's reads. It is false in a
-// serializable run, which cannot commit anyway once a branch that read has ended.
+// writeMayFollow reports whether the caller could still base a write on this request's reads. If so, the response must
+// list the databases that were read, so that the caller can detect a lost update. A serializable run needs no such
+// list, because it cannot commit at all if a branch ends without being prepared.
 func (r *Request) writeMayFollow() bool {
 	return r.config.inService() && r.config.Run.End == "" && !r.Failures.RunHasFailed() && !r.IsSerializable()
 }

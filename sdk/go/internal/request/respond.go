@@ -10,11 +10,16 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// keptCall is the result of a request that became a step in a hold.
+// When a handler returns, the service ends its work and describes the result in the signed Concordat-Receipts header.
+// After a success, the header lists the receipts of the prepared branches. If the branches are held open for later
+// calls, it lists tickets instead, which are tokens that identify the holds. After an error status, the handler's
+// writes are rolled back, and the header says whether only this call or the whole run has failed.
+
+// keptCall is the result of a request whose work stays open in a hold.
 type keptCall struct {
 	tickets  wire.Tickets
 	readOnly bool
-	withdraw func() // undoes the step; nil if no step was added
+	withdraw func() // removes the request's work from the hold; nil if nothing was held
 }
 
 // respond ends a service's request and returns the value of the receipts header. If the handler succeeded but its work
@@ -48,11 +53,13 @@ func (in *Incoming) respond(status int) (string, error) {
 	return in.successResponse(), nil
 }
 
-// wasReadOnly reports whether respond found nothing to commit, so that a rollback loses nothing. For a failed handler,
-// this is determined only for status 500, which adapters pass when the framework may still send a successful status.
+// wasReadOnly reports whether respond found nothing to commit, so that a rollback loses nothing.
+//
+// After a failed handler, the answer matters only if the framework may still send a successful status. Adapters pass
+// status 500 in that case, so respond skips the check for other error statuses.
 func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failures.Failure() == nil }
 
-// prepareHold is like respond for a request with end=prepare, which has no handler.
+// prepareHold is like respond, for the caller's final request to prepare a hold. That request runs no handler.
 func (in *Incoming) prepareHold() (string, error) {
 	r := in.request
 	err := r.finish(func() error {
@@ -97,7 +104,8 @@ func (in *Incoming) endFailed(status int) {
 	}
 }
 
-// failedBeforeWriting is like onlyRead, for a failed request. Here, a lost connection does not fail the run.
+// failedBeforeWriting reports whether a failed request certainly had nothing to commit. Unlike onlyRead, it does not
+// fail the run if the connection was lost.
 func (in *Incoming) failedBeforeWriting() bool {
 	r := in.request
 	if r.Failures.Failure() != nil || r.Context().Err() != nil || r.Effects.hasCallbacks() || r.Effects.callsHaveWritten() {
@@ -114,7 +122,8 @@ func (in *Incoming) failedBeforeWriting() bool {
 	})
 }
 
-// withdraw undoes a successful respond whose header was never sent, and returns a failure header. f may be nil.
+// withdraw rolls back the work that respond prepared or held, and returns a header to send in place of respond's. f is
+// the failure of the run, or nil if only this call failed.
 func (in *Incoming) withdraw(f *wire.Failure) string {
 	r := in.request
 	r.scope.Turns.End()

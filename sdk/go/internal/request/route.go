@@ -17,6 +17,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 )
 
+// A service lists the routes that may join transactions, each with options such as its isolation level. The middleware
+// runs before the application's router, so it must match requests to those routes itself. It uses a private
+// http.ServeMux for this.
+
 // Mode controls how a route treats incoming transactions. The zero value refuses them.
 type Mode int
 

@@ -13,6 +13,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file is the entry point for a service's incoming requests. Join verifies the signed transaction header, checks
+// that the route accepts transactions, and starts a Request for the handler. It answers some requests itself: calls
+// whose hold is in another replica, and the OPTIONS requests with which a caller prepares or rolls back a hold.
+
 // ServiceConfig configures a Service. See concordat.ServiceConfig for the fields.
 type ServiceConfig struct {
 	Name        string

@@ -9,6 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// In test mode, a test calls a handler directly from inside a transaction function, with no cluster or signed header.
+// The handler shares the run's database transactions, so its work cannot be rolled back separately. If the handler
+// writes and then fails, the whole run must therefore fail.
+
 // TestMode records whether this process has created a test client. If so, services need no key, pools may use any
 // database, and Require routes accept ordinary requests. Real transactions still need a key and a supported database.
 var TestMode atomic.Bool

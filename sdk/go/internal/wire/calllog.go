@@ -8,6 +8,10 @@ import (
 	"time"
 )
 
+// A run fails with ErrSecondCall if it uses one database in two separate database transactions. The remedy depends on
+// the cause: the application called one service twice, two services share the database, or a proxy repeated a call. The
+// service that detects the problem cannot tell these apart, but the sender often can, from the log of calls kept here.
+
 // A CallLog records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors
 // (L3). It is purely diagnostic, and never affects the outcome. It is safe for concurrent use.
 type CallLog struct {
@@ -66,7 +70,7 @@ func (c LoggedCall) lostResponse() bool {
 // mayHideBranch reports whether the call may have left a branch in a database that its response does not name.
 func (c LoggedCall) mayHideBranch() bool { return !c.response.Leaf || len(c.response.Tickets) > 0 }
 
-// users returns the calls that have returned a receipt or a protected read of the participant.
+// users returns the calls whose responses show that they wrote to or read from the participant.
 func users(calls []LoggedCall, participant string) (found []LoggedCall) {
 	for _, c := range calls {
 		if strings.Contains(c.response.Value, " "+participant+"=") || slices.Contains(c.response.Reads, participant) {
@@ -109,7 +113,8 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 	return adviceRepeated
 }
 
-// AdviceAfterProtectedRead returns the remedy for a read and a write in two database transactions.
+// AdviceAfterProtectedRead returns the remedy for a run that read the participant in one database transaction and wrote
+// to it in another, which risks a lost update.
 func (l *CallLog) AdviceAfterProtectedRead(participant string) string {
 	calls := users(l.Calls(), participant)
 	if len(calls) < 2 { // the request itself has read or written
@@ -118,8 +123,9 @@ func (l *CallLog) AdviceAfterProtectedRead(participant string) string {
 	return adviceForPair(calls[0].response, calls[len(calls)-1].response)
 }
 
-// adviceForPair returns advice for two calls that used one database. Different service names prove that they share it
-// only if both are leaves, which made no calls. Otherwise both may have called a third service, and a hold would help.
+// adviceForPair returns advice for two calls that used one database. If the calls went to different services and
+// neither service made calls of its own (Response.Leaf), those services must share the database. Otherwise, both calls
+// may have ended up at the same service, and a hold would help.
 func adviceForPair(first, second Response) string {
 	if first.Leaf && second.Leaf && first.Service != second.Service {
 		return "The services " + first.Service + " and " + second.Service + " use the same database, and a hold cannot join them" + adviceIndependent

@@ -22,7 +22,8 @@ var (
 	ErrNotFound         = errors.New("concordat: not found")
 )
 
-// JobAdvice is included in every error and warning that a background job can encounter.
+// JobAdvice is appended to the errors and warnings about a missing or expired context, because a background job that
+// the request started is a common cause.
 const JobAdvice = "For a background job, use concordat.AfterCommit or a job queue in the database, because the request's rows are not visible before the commit; " +
 	"only the queue survives a crash (see docs/guides/job-queues.md). Use concordat.Outside only for work that needs none of those rows and may commit alone"
 
@@ -76,7 +77,7 @@ func (e *Error) Because(cause error) *Error {
 	return e
 }
 
-// AlreadyCommitted returns the error for a chosen id that has already committed.
+// AlreadyCommitted returns the error for a transaction whose id, set with WithID, has already committed.
 func AlreadyCommitted(id string) error {
 	return &Error{ID: id, Message: "another call has committed it", Kind: ErrAlreadyCommitted}
 }

@@ -5,6 +5,11 @@ import (
 	"strings"
 )
 
+// A Failure is an error that prevents the whole run from committing, even if the application ignores it. A service
+// reports it in its response header, for example as "failed conflict deadlock", and the caller reconstructs it from
+// there. Its kind determines whether the caller retries. If a request fails in several ways, a permanent failure takes
+// precedence over a conflict, since a retry would not help.
+
 // kinds lists the kinds of failure in increasing precedence, and words contains their names in headers.
 var (
 	kinds = []error{ErrConflict, ErrSecondCall, ErrMissingReceipt, ErrRollbackOnly}
@@ -109,7 +114,7 @@ func (f *Failure) Response() Response {
 	return Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant(), Reason: f.reason()}
 }
 
-// ParseFailure is the inverse of Failure.Response. advice returns the remedy for a second call.
+// ParseFailure is the inverse of Failure.Response. advice returns the remedy to include in an ErrSecondCall.
 func ParseFailure(response Response, advice func(participant string) string) (f *Failure) {
 	switch kind, detail, _ := strings.Cut(strings.TrimPrefix(response.Value, "failed "), " "); {
 	case kind == "second-call" && ValidParticipant(detail):

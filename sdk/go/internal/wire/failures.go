@@ -6,6 +6,10 @@ import (
 	"sync/atomic"
 )
 
+// An application can ignore an error, so returning one is not enough to stop a commit. The library also records each
+// failure here, and checks the record before it prepares. Most failures take effect at once. A veto takes effect only
+// if the application reports success, so an application that returns its own error still sees that error.
+
 // Failures records a request's failures, and keeps the one with the highest precedence. The lower layers share it, so
 // they do not depend on the request itself. It is safe for concurrent use.
 type Failures struct {
@@ -31,8 +35,8 @@ func (fs *Failures) Failure() *Failure {
 	return fs.failure
 }
 
-// Overriding returns the failure to report instead of own, the transaction function's error, or nil if there is none. A
-// failure that only records a nested function's error does not override own.
+// Overriding returns the failure to report in place of own, the error that the transaction function returned. It
+// returns nil if there is no failure, or if the failure only records that a nested function failed and own is set.
 func (fs *Failures) Overriding(own error) *Failure {
 	f := fs.Failure()
 	if f != nil && f.Message == NestedFunctionFailed && own != nil {
@@ -92,7 +96,7 @@ func (fs *Failures) HandlerReturned() {
 }
 
 // RunHasFailed reports whether the caller is certain to receive a failure. A failure recorded after the handler
-// returned does not count, because the response may still be withdrawn.
+// returned does not count, because the adapter may still replace the response that reports it.
 func (fs *Failures) RunHasFailed() bool {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()

@@ -6,6 +6,9 @@ import (
 	"strings"
 )
 
+// This file validates the identifiers that appear in headers. They arrive over the network and end up in statements
+// such as PREPARE TRANSACTION, which accept no parameters, so their character sets are tightly restricted.
+
 // valid reports whether the length of s is between least and most, and s contains only ASCII letters, digits and
 // characters from extra. Valid names are safe to embed in SQL literals.
 func valid(s string, least, most int, extra string) bool {
@@ -22,7 +25,8 @@ func ValidParticipant(name string) bool {
 	return valid(name, 1, 64, "-") && name == strings.ToLower(name)
 }
 
-// Receipt names a prepared branch.
+// Receipt names a prepared branch. Its text form is PARTICIPANT=ID:RUN:QUALIFIER, where ID is the transaction id, RUN
+// identifies the run, and the qualifier distinguishes the run's branches.
 type Receipt struct {
 	Participant string
 	Run         string // ID:RUN

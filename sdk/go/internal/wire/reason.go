@@ -2,6 +2,9 @@ package wire
 
 import "strings"
 
+// When a service fails a run or refuses to join it, the response header includes a reason: a human-readable explanation
+// that the caller adds to its own error. This file makes that text safe to send in a header and to print.
+
 // maxReason is the maximum length of a reason, which limits how much text a service can add to its caller's error.
 const maxReason = 1000
 

@@ -8,6 +8,10 @@ import (
 	"slices"
 )
 
+// The library sends calls through an adapter for the application's HTTP or RPC client. For each transmission, it gives
+// the adapter a Try and gets back a Reply. RPC adapters translate their results to HTTP statuses, so the rules in this
+// file apply to every transport.
+
 // Try contains the instructions for sending a call once. See concordat.Try for the fields.
 type Try struct {
 	Header        http.Header

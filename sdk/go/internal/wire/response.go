@@ -6,17 +6,22 @@ import (
 	"strings"
 )
 
+// A service tells its caller what became of a request's work in the Concordat-Receipts header. The header consists of a
+// value followed by optional parameters, as in "1 RECEIPT;service=stock". The value lists the receipts of the prepared
+// branches, or reports a failure. Branches that are held open for later calls have no receipts yet, and are identified
+// by tickets in the hold parameter instead (see ticket.go).
+
 // Response is a parsed Concordat-Receipts header.
 type Response struct {
 	Value       string   // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
-	Reads       []string // the participants in which protected reads have ended
+	Reads       []string // participants that were read, and where a later write could lose an update
 	Participant string   // the participant in which a failure occurred
 	Reason      string   // a human-readable explanation of a failure or refusal
 	Tickets     Tickets
-	ReadOnly    bool // the work behind the tickets includes no new writes
+	ReadOnly    bool // the call added no writes to the holds in Tickets
 	Unavailable bool // a database or service could not take part in the request or its calls
 
-	Serializable bool // the receipts and tickets cover all reads, which will therefore be validated
+	Serializable bool // all of the request's reads will be checked for serializability
 
 	Service string // the name of the responding service; may be empty
 	Leaf    bool   // that service made no calls and used at most one pool

@@ -1,7 +1,18 @@
 package wire
 
-// The advice for a second call depends on why no hold was used. A service that was not asked to hold cannot tell which
-// service received the first call, so AdviceHold covers both cases. The sender's [CallLog] can often be more specific.
+// A run fails with ErrSecondCall if it uses one database in two separate database transactions, because the second
+// could not see the first one's writes. This typically happens when a service is called twice without a hold. This file
+// builds the error message, including advice on how to fix the application.
+
+// The advice depends on why the two calls did not share a hold.
+//
+// AdviceHold applies if the caller did not ask for holds. The service cannot tell whether it or another service
+// received the first call, so the text covers both cases. The sender's [CallLog] can often be more specific.
+//
+// AdviceCallBack applies if service A calls B, and B calls A while A's first request is still using the hold.
+//
+// AdviceFailedCall applies if A calls B and then fails. That can roll back B's hold, so a later call to B starts a new
+// database transaction.
 const (
 	AdviceHold = "If both calls go to one service, set the option hold on the caller's transaction (in Go: concordat.WithHold); " +
 		"every service on the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not help" + adviceIndependent

@@ -16,14 +16,18 @@ import (
 	"time"
 )
 
+// A service that joins a transaction keeps locks on its caller's behalf, and the caller commits whichever receipts come
+// back. Both directions must therefore be authenticated. This file signs and verifies the request and response headers
+// with HMAC-SHA256, using keys that callers and services share.
+
 // The names of the headers.
 const (
 	TransactionName = "Concordat-Transaction"
-	RunName         = "Concordat-Run"      // for a load balancer to hash
+	RunName         = "Concordat-Run"      // lets a load balancer route all of a run's calls to one replica
 	ReceiptsName    = "Concordat-Receipts" // sent in responses
 )
 
-// The ways to end a hold.
+// The values of the header's end parameter, which asks a service to prepare its hold or to roll it back.
 const (
 	Prepare = "prepare"
 	Drop    = "drop"

@@ -5,6 +5,11 @@ import (
 	"strings"
 )
 
+// A service that holds its branch open between calls has no receipt to return yet. It returns a ticket instead, written
+// as SERVICE@HOLDER.STEP, where the holder identifies the replica and the step identifies the call. The caller sends
+// the ticket with later requests. From it, a replica can tell whether it owns the hold, and which call the caller last
+// saw succeed.
+
 // The states that a ticket can carry instead of a step.
 const (
 	Busy = "busy" // the service is waiting for the call that carries this ticket

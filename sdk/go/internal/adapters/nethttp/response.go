@@ -15,6 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// A service returns its receipts in a response header, but they exist only once the handler has finished and its work
+// is prepared. The middleware therefore gives the handler a ResponseWriter that buffers the response. If the prepare
+// fails, the middleware can still replace a successful response with an error.
+
 // maxBuffered is the maximum number of response bytes that the middleware buffers.
 const maxBuffered = 1 << 20
 
@@ -62,7 +66,8 @@ func (b *bufferedResponse) WriteHeader(status int) {
 	default:
 		b.status = status
 		b.header = b.Header().Clone()
-		// Routers send these redirects before running any middleware, so a missing adapter proves nothing.
+		// Routers send these redirects before running any middleware, so the adapter may be installed without having
+		// seen this request.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
@@ -136,7 +141,7 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 
 // finishImplicitly ends a request whose handler wrote nothing. In net/http, that implies status 200. In Echo, however,
 // the handler may have returned an error that is rendered after the middleware returns. The work is therefore prepared
-// without writing a status. If a status follows, WriteHeader withdraws the receipts.
+// without writing a status. If a status follows, WriteHeader rolls that work back.
 func (b *bufferedResponse) finishImplicitly() {
 	answer := b.answer(http.StatusOK)
 	if answer.Err != nil && !insideEcho(b.ResponseWriter) {
@@ -146,7 +151,8 @@ func (b *bufferedResponse) finishImplicitly() {
 	}
 
 	if err := answer.Err; err != nil {
-		// Writing this error would mask the handler's own. If the handler has none, the header still fails the run.
+		// Do not write this error, because it would mask an error that the handler returned to Echo. If the handler
+		// returned nil, the receipts header still tells the caller that the run has failed.
 		answer = b.incoming.Withdraw(http.StatusOK)
 		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
@@ -216,8 +222,9 @@ func (b *bufferedResponse) close() {
 	b.state = passing
 	b.status = 0
 
-	// The response to a panic could have status 200, and the value "none" would then tell the caller that all is well.
-	// Omit the header instead, so that an error status means a failed call and any other status fails the run.
+	// The response to a panic could have status 200, and a receipts header of "none" would then tell the caller that
+	// the call succeeded with nothing to commit. Omit the header instead. The caller then treats an error status as a
+	// failed call, and fails the run on any other status.
 	b.Header().Del(wire.ReceiptsName)
 	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.incoming.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {

@@ -15,6 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// This file is the client side of the net/http adapter. Package request signs each call and checks the receipts in the
+// response, while the code here does the sending. One call may be sent several times, for example until it reaches the
+// replica that holds the run's open branch. Each transmission is called a try.
+
 // Transport propagates the run in a request's context to services. See concordat.Transport.
 func Transport(base http.RoundTripper) http.RoundTripper {
 	request.HasWrapped.Store(true)
@@ -136,7 +140,8 @@ func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 	return c.getBody()
 }
 
-// holdEnder returns a function that sends OPTIONS to the URL of a request.
+// holdEnder returns a function that sends OPTIONS to the URL of first. If that call begins a hold, the library later
+// uses the function to ask the service to prepare or roll back.
 func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, wire.Try) wire.Reply {
 	if first.URL == nil { // the base transport will reject the request
 		return nil

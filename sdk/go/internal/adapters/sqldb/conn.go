@@ -53,10 +53,13 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		if request.IsOutside(ctx) {
 			return nil, c.request.Failures.Fail(wire.RollbackOnly(problem, nil))
 		}
-		return c.request, nil // a deferred reset often uses another context, but must reach this session
+		// Applications often reset a session in a deferred call with another context. That statement must still reach
+		// this session.
+		return c.request, nil
 	}
 
-	// Outside a run, a reset may also use another context. Rejecting it would leave a tenant or lock in the pool.
+	// Once a statement was marked as outside work, accept later statements with any context. Rejecting a deferred reset
+	// would return the connection to the pool with its tenant or lock still set.
 	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
 	case request.From(ctx) != nil:

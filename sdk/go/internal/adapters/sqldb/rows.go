@@ -67,7 +67,8 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 	return false
 }
 
-// finish frees the connection. seen reports whether the application will receive err.
+// finish frees the connection for the next statement. Pass seen as true if err is returned to the application. An error
+// that the application never sees prevents the commit.
 func (r *rows) finish(err error, seen bool) {
 	if closeErr := r.live.Close(); err == nil {
 		// If a cancelled context already closed the rows, Close returns nil, so check Err too.

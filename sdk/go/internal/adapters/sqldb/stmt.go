@@ -11,6 +11,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
+// A prepared statement (a sql.Stmt, not to be confused with a prepared transaction) belongs to one database connection.
+// An application may prepare a statement once at startup, however, and then execute it both inside and outside runs.
+// The wrapper therefore keeps the SQL, and prepares it again when an execution needs it on another real connection.
+
 // sharedStmt is a statement prepared on the application's pool, and shared by all conns that prepare the same SQL.
 type sharedStmt struct {
 	users int // guarded by connector.mu
@@ -132,6 +136,6 @@ func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driv
 	return s.conn.query(ctx, s.text, s, arguments(args))
 }
 
-// database/sql calls only the two methods above.
+// Exec and Query exist only to satisfy driver.Stmt. database/sql calls ExecContext and QueryContext instead.
 func (s *stmt) Exec([]driver.Value) (driver.Result, error) { return nil, errors.ErrUnsupported }
 func (s *stmt) Query([]driver.Value) (driver.Rows, error)  { return nil, errors.ErrUnsupported }

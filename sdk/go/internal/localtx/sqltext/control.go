@@ -1,5 +1,9 @@
 package sqltext
 
+// Some applications and ORMs send BEGIN, COMMIT and ROLLBACK as SQL instead of using the driver's API. Inside a run,
+// these statements must not reach the database, where they would end the branch. This file recognizes them, so that an
+// adapter can use a savepoint instead.
+
 // Mode contains the options of a transaction.
 type Mode struct {
 	Isolation string // such as "READ COMMITTED", or empty for the default

@@ -5,6 +5,10 @@ import (
 	"strings"
 )
 
+// A plain read is a query whose text shows no side effects: it takes no locks, and calls only built-in functions that
+// are known to be harmless. In PostgreSQL, consecutive plain reads can share one savepoint, which saves a round trip
+// for each.
+
 // harmlessWords is the sorted list of keywords and built-in functions allowed before a parenthesis in a plain read. It
 // must match sdk/testdata/plain-reads.json.
 var harmlessWords = strings.Fields(`

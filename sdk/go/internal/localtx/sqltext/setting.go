@@ -7,6 +7,10 @@ import (
 	"strings"
 )
 
+// This file finds the settings that a statement changes with SET, RESET or set_config, and whether each change applies
+// to the transaction or to the session. The library needs their names to restore them, so that a role or tenant does
+// not leak into other work on the same connection.
+
 // set analyzes the tokens that follow PostgreSQL's SET or RESET.
 func (a *analysis) set(ts tokens) {
 	local := false

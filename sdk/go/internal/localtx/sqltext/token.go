@@ -2,6 +2,9 @@ package sqltext
 
 import "strings"
 
+// This file is a minimal SQL lexer. It knows just enough to tell keywords from the contents of strings, quoted
+// identifiers and comments, so that SELECT 'commit' is not mistaken for a COMMIT.
+
 type kind int
 
 const (
