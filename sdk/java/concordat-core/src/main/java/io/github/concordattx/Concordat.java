@@ -85,7 +85,7 @@ public final class Concordat {
      * <ul>
      *   <li>The thread may see uncommitted data, written either by its own request or by an earlier call that a service
      *       still holds open.
-     *   <li>The transaction is serializable, and only reads that reach a database are validated.
+     *   <li>The transaction is serializable, and only reads that reach a database are checked for conflicts.
      * </ul>
      *
      * <p>This method may query the database. It returns false outside a run.

@@ -5,8 +5,8 @@ import java.util.ServiceLoader;
 import java.util.function.Consumer;
 
 /**
- * Lets a framework manage its thread-bound state, such as a persistence context, around each run of a caller. Hooks are
- * discovered with {@link ServiceLoader}, so they apply to every client, however it was built.
+ * Lets a framework manage its thread-bound state, such as a persistence context, around each execution of a transaction
+ * function. Hooks are discovered with {@link ServiceLoader}, so they apply to every client, however it was built.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */

@@ -10,9 +10,10 @@ import java.util.Collection;
 import java.util.Map;
 
 /**
- * A call to a service. An HTTP client adapter begins the call on the application's thread and supplies a
- * {@link Transport}. The library signs the request, follows redirects, locates held transactions and collects the
- * receipts. If the client streams response bodies, the adapter must also report read errors to {@link #bodyFailed}.
+ * A call to a service. An HTTP client adapter begins the call on the application's thread and supplies a {@link
+ * Transport}. The library signs the request, follows redirects, finds the replica that holds the run's open branch, and
+ * collects the receipts. If the client streams response bodies, the adapter must also report read errors to {@link
+ * #bodyFailed}.
  *
  * <pre>{@code
  * try (OutgoingCall call = OutgoingCall.begin()) {

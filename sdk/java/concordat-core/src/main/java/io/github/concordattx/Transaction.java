@@ -35,7 +35,7 @@ public final class Transaction {
      * Sets the transaction id, which acts as an idempotency key: the transaction commits at most once, no matter how
      * often it is invoked.
      *
-     * @param id 1 to 48 characters from {@code [A-Za-z0-9._-]}, not all of them dots. If the client's grant specifies
+     * @param id 1 to 48 characters from {@code [A-Za-z0-9._-]}, not all of them dots. If the client is restricted to
      *     an id prefix, the id must start with it
      */
     public Transaction id(String id) {
@@ -239,7 +239,7 @@ public final class Transaction {
     }
 
     /**
-     * Submits a transaction that consists only of payloads. Resubmitting with the same chosen id returns the original
+     * Submits a transaction that consists only of payloads. Resubmitting with the same {@link #id} returns the original
      * outcome. The transaction cannot be serializable.
      *
      * @param payloads a JSON document for each participant

@@ -16,7 +16,12 @@ import java.io.IOException;
 import java.util.Objects;
 import java.util.concurrent.Executor;
 
-/** Enlists a channel's calls in the current thread's run. */
+/**
+ * Enlists a channel's calls in the current thread's run.
+ *
+ * <p>The interceptor adds the signed transaction header to each unary call, and collects the service's receipts from
+ * the trailers. Streaming calls cannot take part.
+ */
 final class CallInterceptor implements ClientInterceptor {
     @Override
     public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {

@@ -20,7 +20,11 @@ import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 
-/** Sends the requests of one gRPC call. If the call begins a hold, this also sends the request that ends it. */
+/**
+ * Sends the requests of one gRPC call. The library may send a call several times, until it reaches the replica that
+ * holds the run's open branch. If the call begins a hold, the library keeps this transport, and uses it at the end of
+ * the run to ask the service to prepare or roll back.
+ */
 final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     /** The complete response to a unary call. The headers and the message may be null. */
     record Outcome<R>(Metadata headers, R message, Status status, Metadata trailers) {

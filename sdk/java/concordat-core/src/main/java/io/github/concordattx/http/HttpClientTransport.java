@@ -23,7 +23,13 @@ import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.stream.Stream;
 
-/** Sends the requests of one call of a {@link ConcordatHttpClient}. */
+/**
+ * Sends the requests of one call of a {@link ConcordatHttpClient}.
+ *
+ * <p>One call can take several requests, because the library follows redirects and resends the call until it reaches
+ * the replica that holds the run's open branch. The request body must therefore be repeatable, and only the final
+ * response may reach the application's body handler.
+ */
 final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
     /**
      * Bodies known to exceed this many bytes are republished for each request instead of being buffered. The client

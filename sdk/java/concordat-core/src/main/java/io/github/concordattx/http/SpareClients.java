@@ -9,9 +9,12 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
 
 /**
- * Provides {@link Transport.Message#newConnection new connections} for adapters based on {@code java.net.http}. That
- * client forbids {@code Connection: close}, so the only way to force a new connection is to create another client. Each
- * client keeps a thread until it is garbage-collected, so this class creates at most 32 per second.
+ * Provides {@link Transport.Message#newConnection new connections} for adapters based on {@code java.net.http}. A call
+ * needs a new connection when a load balancer keeps routing the pooled connections to a replica that does not have the
+ * run's hold.
+ *
+ * <p>The JDK's client forbids {@code Connection: close}, so the only way to force a new connection is to create another
+ * client. Each client keeps a thread until it is garbage-collected, so this class creates at most 32 per second.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  *

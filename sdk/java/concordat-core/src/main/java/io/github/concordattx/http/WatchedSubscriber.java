@@ -8,8 +8,9 @@ import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Flow;
 
 /**
- * Reports errors in a response body to its call. With a streaming body handler, these errors occur after the call has
- * returned.
+ * Reports errors in a response body to the call that received it. With a streaming body handler, such an error occurs
+ * after the library has accepted the service's receipts. The application then considers the call failed, so the library
+ * must prevent the service's writes from committing.
  */
 final class WatchedSubscriber<T> implements BodySubscriber<T> {
     private final BodySubscriber<T> target;

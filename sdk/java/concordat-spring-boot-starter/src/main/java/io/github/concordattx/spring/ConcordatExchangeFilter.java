@@ -29,6 +29,9 @@ import reactor.util.context.Context;
  * Enlists a {@code WebClient}'s calls in the run of the subscribing thread, usually the one that calls {@code block()}.
  * Database statements inside reactive operators run on other threads, and do not take part.
  *
+ * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
+ * that the service has already done. The client's connector therefore must not follow redirects itself.
+ *
  * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. Add it yourself if you
  * create a client some other way, if you replace that builder's connector, or if a service responds with redirects.
  */
@@ -88,8 +91,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Returns whether this thread is in a run or a guarded task, such as an {@code @Async} method. A guarded task's
-     * calls must fail no matter which thread sends them.
+     * Returns whether this thread is in a run, or is executing a task that a run started without propagating the
+     * transaction, such as an {@code @Async} method. The calls of such a task must fail no matter which thread sends
+     * them.
      */
     private static boolean worksForRun() {
         try {
@@ -103,7 +107,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN));
     }
 
-    /** Returns a connector that uses the configured transport outside a run, and one of its variants inside. */
+    /** Returns a connector that behaves as configured outside a run, and does not follow redirects inside a run. */
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpConnector> connectors = (Transports<ClientHttpConnector>) built;
@@ -145,8 +149,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     /**
      * Reports a body that fails or times out. {@code timeout()} appears here only as a cancellation, but the
-     * application sees an error and may repeat the call. A satisfied subscriber, such as
-     * {@code bodyToMono(Void.class)}, also cancels, and is recognized because it does so on the delivering thread.
+     * application sees an error and may repeat the call. A subscriber that needs no more data, such as {@code
+     * bodyToMono(Void.class)}, also cancels, and is recognized because it does so on the delivering thread.
      */
     private static <T> Flux<T> watchBody(Flux<T> body, OutgoingCall call) {
         AtomicReference<Thread> deliverer = new AtomicReference<>();
@@ -168,8 +172,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
                     // We cannot tell whether an unknown connector followed a redirect. That is harmless if the call
-                    // failed, since none of its work commits, except in a serializable run, which must also validate
-                    // the reads.
+                    // failed, since none of its work commits, except in a serializable run, where even a failed call's
+                    // reads must be checked for conflicts.
                     boolean needsReceipts = response.statusCode().value() < 400 || call.isSerializable();
                     boolean mayHaveLostWork = needsReceipts && transport.policy.get() == RedirectPolicy.UNKNOWN;
                     if (!mayHaveLostWork) {

@@ -19,6 +19,9 @@ import org.springframework.web.client.RestTemplate;
 /**
  * Enlists the calls of a {@code RestClient} or {@code RestTemplate} in the calling thread's run.
  *
+ * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
+ * that the service has already done. The client's request factory therefore must not follow redirects itself.
+ *
  * <p>Beans and clients from Spring Boot's builders take part automatically. Add this interceptor yourself if you create
  * a client some other way, if you replace such a builder's request factory, or if a service responds with redirects.
  */
@@ -94,9 +97,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Runs Spring Cloud's load-balancing interceptor. In a holding run, a call is resent until it reaches its holder,
-     * and each attempt needs a fresh choice of replica. Balancing is then deferred to {@link #intercept}, at the end of
-     * the chain.
+     * Runs Spring Cloud's load-balancing interceptor. If the run uses holds, a call is resent until it reaches the
+     * replica that keeps the branch open, and each attempt needs a fresh choice of replica. Balancing is then deferred
+     * to {@link #intercept}, at the end of the chain.
      */
     static ClientHttpResponse balance(
             ClientHttpRequestInterceptor balancer, HttpRequest request, byte[] body, ClientHttpRequestExecution rest)

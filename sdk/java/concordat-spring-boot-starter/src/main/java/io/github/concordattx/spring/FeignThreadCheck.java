@@ -45,7 +45,9 @@ final class FeignThreadCheck implements InvocationHandler {
             return unchecked.invoke(proxy, method, args);
         }
         if (!Concordat.inTransaction()) {
-            OutgoingCall.begin(); // Called only because it throws in a guarded task, such as an @Async method.
+            // Called only for its check: it throws in a task that a run started without propagating the transaction,
+            // such as an @Async method.
+            OutgoingCall.begin();
             return unchecked.invoke(proxy, method, args);
         }
 

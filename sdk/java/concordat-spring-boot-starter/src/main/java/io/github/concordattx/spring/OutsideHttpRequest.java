@@ -8,7 +8,11 @@ import org.springframework.http.client.ClientHttpRequest;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
 
-/** A request outside a run. It removes a copied transaction header and, unlike an interceptor, lets the body stream. */
+/**
+ * Wraps a request that is sent outside a run, to remove any transaction header that the application copied from an
+ * incoming request. With that header, the service would prepare work that is never committed. An interceptor could
+ * remove the header too, but would make the client buffer the request body.
+ */
 final class OutsideHttpRequest extends HttpRequestWrapper implements ClientHttpRequest, StreamingHttpOutputMessage {
     private final ClientHttpRequest request;
 

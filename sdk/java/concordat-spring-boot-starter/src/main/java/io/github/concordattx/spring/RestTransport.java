@@ -13,7 +13,12 @@ import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
 
-/** Sends the requests for one {@code RestClient} or {@code RestTemplate} call. */
+/**
+ * Sends the requests for one {@code RestClient} or {@code RestTemplate} call.
+ *
+ * <p>One call can take several requests, because the library follows redirects itself, and resends a call that reached
+ * a busy replica or a replica without the run's hold.
+ */
 final class RestTransport implements Transport<ClientHttpResponse> {
     /** The request attribute through which the request factory finds this transport. */
     static final String ATTRIBUTE = RestTransport.class.getName();

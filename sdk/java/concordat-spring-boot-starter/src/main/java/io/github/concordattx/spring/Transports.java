@@ -5,8 +5,11 @@ import java.util.function.Supplier;
 import org.springframework.util.function.SingletonSupplier;
 
 /**
- * A request factory or connector built by Spring Boot, plus the variants that transactional calls need: a twin that
- * does not follow redirects, and spares that open new connections.
+ * A request factory or connector built by Spring Boot, plus the copies that transactional calls need.
+ *
+ * <p>One copy has redirects disabled, because the library must read the receipts in a redirect response. Spare copies
+ * provide new connections, for when a load balancer keeps routing the pooled connections to a replica that does not
+ * have the run's hold.
  *
  * @param <T> the type of the factory or connector
  */
@@ -29,7 +32,7 @@ final class Transports<T> {
         return !configured.getClass().getSimpleName().startsWith("JdkClientHttp");
     }
 
-    /** Returns an instance that does not follow redirects, whose receipts would otherwise be lost. */
+    /** Returns an instance that does not follow redirects, for a call inside a run. */
     T forRun(boolean newConnection) {
         return newConnection && !canCloseConnections() ? spares.next() : twin.get();
     }

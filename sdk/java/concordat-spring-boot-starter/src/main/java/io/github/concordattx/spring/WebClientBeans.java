@@ -7,7 +7,10 @@ import java.util.List;
 import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
 import org.springframework.web.reactive.function.client.WebClient;
 
-/** Adapts {@code WebClient} and {@code WebClient.Builder} beans. */
+/**
+ * Adds {@link ConcordatExchangeFilter} to {@code WebClient} and {@code WebClient.Builder} beans, so that their calls
+ * take part in transactions.
+ */
 final class WebClientBeans implements HttpClientPostProcessor.Adapter {
     /** A no-op filter that marks excluded clients. Unlike a bean name, it is inherited by derived clients. */
     private static final ExchangeFilterFunction EXCLUDED = (request, next) -> next.exchange(request);

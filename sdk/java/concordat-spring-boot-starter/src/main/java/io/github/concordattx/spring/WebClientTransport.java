@@ -20,7 +20,12 @@ import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 import reactor.util.context.ContextView;
 
-/** Sends the requests for one {@code WebClient} call, blocking until each response arrives. */
+/**
+ * Sends the requests for one {@code WebClient} call, blocking until each response arrives.
+ *
+ * <p>The library may send a call more than once, to follow a redirect or to reach the replica that holds the run's open
+ * branch. This class therefore keeps the encoded body, and tracks how the client's connector treats redirects.
+ */
 final class WebClientTransport implements Transport<ClientResponse> {
     /** The request attribute through which a second instance of the filter finds this transport. */
     static final String ATTRIBUTE = WebClientTransport.class.getName();

@@ -30,8 +30,8 @@ import org.apache.dubbo.rpc.support.RpcUtils;
  * Enlists a Dubbo reference's calls in the current thread's run.
  *
  * <p>Each call passes through this filter twice. Before the Dubbo cluster selects a provider, the filter begins the
- * {@link OutgoingCall}, which may contact several providers to find a hold. After the selection, the filter records
- * each request in {@link Tries}.
+ * {@link OutgoingCall}, which may contact several providers to find the provider that holds the run's open branch.
+ * After the selection, the filter records each request in {@link Tries}.
  */
 @Activate(group = CommonConstants.CONSUMER, order = Integer.MAX_VALUE)
 public final class ConsumerFilter implements ClusterFilter, Filter {

@@ -23,8 +23,9 @@ import org.apache.dubbo.rpc.RpcInvocation;
 import org.apache.dubbo.rpc.cluster.ClusterInvoker;
 
 /**
- * Sends the requests of one Dubbo call. The response value is a supplier that returns the call's result or throws its
- * exception.
+ * Sends the requests of one Dubbo call. A call can take several requests if the run has a hold, because it must reach
+ * the provider that keeps the branch open (the holder). The response value is a supplier that returns the call's result
+ * or throws its exception.
  *
  * <p>The transport blocks even for asynchronous calls. Callbacks chained to the future therefore run on the
  * application's thread, inside the transaction. On a Dubbo thread, their work would commit on its own.

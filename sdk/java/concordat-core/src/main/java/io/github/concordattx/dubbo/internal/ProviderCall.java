@@ -11,7 +11,12 @@ import org.apache.dubbo.rpc.Invocation;
 import org.apache.dubbo.rpc.Invoker;
 import org.apache.dubbo.rpc.Result;
 
-/** The provider-side state of a transactional call, shared by {@link ResponseFilter} and {@link HandlerFilter}. */
+/**
+ * The provider-side state of a transactional call, shared by {@link ResponseFilter} and {@link HandlerFilter}.
+ *
+ * <p>HandlerFilter, the innermost filter, joins the transaction and runs the service method. ResponseFilter, the
+ * outermost, then prepares or rolls back the work and attaches the receipts to the response.
+ */
 final class ProviderCall {
     private final Settings.Provider provider;
     private final Transport.Headers headers;

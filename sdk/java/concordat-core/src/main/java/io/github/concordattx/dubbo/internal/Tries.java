@@ -37,7 +37,10 @@ final class Tries {
             this.invocation = invocation;
         }
 
-        /** Records the response and removes its receipts, or Dubbo would overwrite this service's own with them. */
+        /**
+         * Records the response and removes its receipts. If this application is itself serving a call, Dubbo would
+         * otherwise copy them over the receipts in its own response.
+         */
         private void receive(Result response) {
             if (response.getObjectAttachments().remove(Wire.RECEIPTS) instanceof String value) {
                 receipts = value;
@@ -107,7 +110,8 @@ final class Tries {
     int status(boolean failed) {
         Try last = last();
         if (last == null) {
-            return failed ? 503 : 200; // There is no provider, or a cache has answered.
+            // No request was sent: either no provider was available, or a cache supplied the result.
+            return failed ? 503 : 200;
         }
         if (!last.answered) {
             return 503;

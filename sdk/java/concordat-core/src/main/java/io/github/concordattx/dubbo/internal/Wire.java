@@ -20,7 +20,10 @@ final class Wire {
 
     static final List<String> OF_REQUEST = List.of(TRANSACTION, SENDER, "concordat-run");
 
-    /** The equivalent of HTTP's OPTIONS: every provider implements this method, and it runs no application code. */
+    /**
+     * The method that a caller invokes to prepare or roll back a hold. Like OPTIONS in HTTP, it exists on every
+     * provider and runs no application code.
+     */
     static final String END_OF_HOLD = CommonConstants.$ECHO;
 
     private Wire() {}

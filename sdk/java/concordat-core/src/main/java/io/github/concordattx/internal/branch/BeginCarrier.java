@@ -8,7 +8,7 @@ import java.sql.SQLException;
  * An application statement that can be sent in the same round trip as the SQL that begins its branch.
  *
  * @param alone executes the statement by itself
- * @param combiner prepares the statement with the begin as a prefix
+ * @param combiner prepares the statement with that SQL as a prefix
  * @param result returns the value that {@code alone} would have returned. Call it after skipping the prefix's results
  *     in the combined statement
  */

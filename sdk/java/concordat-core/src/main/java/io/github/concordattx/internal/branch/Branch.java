@@ -24,6 +24,10 @@ import java.util.concurrent.locks.ReentrantLock;
  * A request's transaction in one database, from acquiring a connection to returning it. The branch's lock serializes
  * access to the connection, and also guards the state of its {@link Users}.
  *
+ * <p>A branch connects when the application first asks its pool for a connection, begins a database transaction at the
+ * first statement, and ends with a prepare or a rollback. The application may open several JDBC connections in the
+ * meantime. Each of them is called a <em>session</em>, and all of them share the branch's one physical connection.
+ *
  * <p>In a hold, each call gets a new instance, which takes over the connection from the previous call's instance.
  */
 public final class Branch {
@@ -52,7 +56,10 @@ public final class Branch {
 
     /** Null while the branch has no connection. */
     private volatile Dialect dialect;
-    /** The semaphore that limits the pool's held branches, or null if this branch holds no permit. */
+    /**
+     * The semaphore that limits how many of the pool's connections are held between calls, or null if this branch has
+     * no permit from it.
+     */
     private Semaphore places;
 
     private boolean initialAutoCommit;
@@ -229,7 +236,9 @@ public final class Branch {
                 if (isRefusalOfRoutine) {
                     throw recorded;
                 }
-                throw e; // The session could equally have ended during the application's statement.
+                // Rethrow the original error, because the connection may have been lost during the application's own
+                // statement.
+                throw e;
             }
 
             Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classify(e);
@@ -312,7 +321,7 @@ public final class Branch {
         }
     }
 
-    /** Records an application statement. Called before the statement's local transaction becomes current. */
+    /** Records an application statement. Called before the statement's local transaction sets its savepoint. */
     public void beforeStatement(SqlText text) {
         if (text.has(SqlText.Trait.WRITE)) {
             writeStatements.incrementAndGet();
@@ -485,7 +494,7 @@ public final class Branch {
         });
     }
 
-    /** Like {@link #rollback}, but leaves a prepared branch to its agent. */
+    /** Like {@link #rollback}, but leaves a prepared branch for the database's agent to commit or roll back. */
     public void close() {
         cancelStatement();
         lockedRun(this::disconnect);
@@ -584,7 +593,10 @@ public final class Branch {
         runOnPool(kill);
     }
 
-    /** Looks up the protected reads and the participant name before the connection returns to the pool. */
+    /**
+     * Runs two last queries, if needed, before the connection returns to the pool: whether a later write could lose an
+     * update (see {@link #mayHaveProtectedRead}), and the participant's name for a failure report.
+     */
     private void inspectEndedBranch() throws SQLException {
         if (mayHaveProtectedRead()) {
             run.receipts.addProtectedReads(dialect.protectedReads(isolation));
@@ -595,13 +607,13 @@ public final class Branch {
     }
 
     /**
-     * Returns whether the caller may need to be told that a protected read has ended (L3). The caller could base a
-     * write in a later call on what this call read, even if the result was a 404 after FOR UPDATE or CALL. Once this
-     * branch ends, its isolation level no longer prevents that lost update.
+     * Returns whether the branch may have made a <em>protected read</em>, meaning a read at an isolation level that
+     * prevents lost updates. That protection ends with the branch. The caller could still base a write on the result,
+     * even if the result was a 404, so the response must tell the caller about the read (L3).
      */
     private boolean mayHaveProtectedRead() {
         if (run.terms.serializable()) {
-            return false; // A serializable run cannot commit anyway once a branch that read has ended.
+            return false; // A serializable run cannot commit anyway if a branch read and was not prepared.
         }
 
         boolean leavesOnlyReads = begun && receipt == null && (finished || mayHaveQueried);

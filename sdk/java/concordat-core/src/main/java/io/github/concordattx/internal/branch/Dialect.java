@@ -20,6 +20,10 @@ import java.util.regex.Pattern;
 /**
  * Issues the database-specific SQL for one branch on one connection. Other classes never check which database is in
  * use; they ask the dialect about specific behaviors instead.
+ *
+ * <p>The methods cover the branch's lifecycle, and the savepoints and settings with which the application's own (local)
+ * transactions are emulated. Much of the SQL calls stored routines that Concordat installs in the database. A dialect
+ * may defer its SQL and send it with a later statement, to save round trips.
  */
 public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public static final String ADVICE_FOR_NOTIFY =
@@ -152,8 +156,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
     /**
-     * Returns whether even a read-only branch must be prepared: either its outcome will be polled for callbacks, or the
-     * run is serializable and its reads must stay protected until the decision (L17).
+     * Returns whether the branch must be prepared even if it wrote nothing. There are two such cases. A service with
+     * callbacks learns the outcome by polling a prepared branch, which is then called <em>watched</em>. In a
+     * serializable run, the database must keep tracking the branch's reads until the decision (L17).
      */
     final boolean isPreparedEvenIfOnlyRead(boolean watched) {
         return watched || state.terms.serializable();
@@ -179,7 +184,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     abstract void endRead() throws SQLException;
 
     /**
-     * Reverts the session changes made by the begin, after {@link #commitOnePhase} or {@link #rollback}. If the
+     * Reverts the session changes made by {@link #begin}, after {@link #commitOnePhase} or {@link #rollback}. If the
      * application left a session lock behind, this releases the lock and throws.
      */
     void restoreSession() throws SQLException {}
@@ -200,7 +205,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return null;
     }
 
-    /** Returns the database's participants if this level protected the branch's reads. Call after the branch ends. */
+    /**
+     * Returns the database's participant names if the isolation level prevents lost updates there, and otherwise an
+     * empty list. The run must not write to these participants in a later branch. Call this after the branch ends.
+     */
     List<String> protectedReads(Isolation level) throws SQLException {
         return List.of();
     }
@@ -228,20 +236,23 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     // Application statements
 
     /**
-     * Sends any SQL that must precede a statement. For a {@link BeginCarrier}, it may leave the begin to
-     * {@link #execute}.
+     * Sends any SQL that must precede a statement. For a {@link BeginCarrier}, it may leave the SQL that begins the
+     * branch to {@link #execute}.
      */
     public abstract void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException;
 
     /**
-     * Executes the statement, together with the begin if that is still pending. In that case, {@code running} receives
-     * the combined JDBC statement so that it can be cancelled.
+     * Executes the statement, together with the SQL that begins the branch if that has not been sent yet. In that case,
+     * {@code running} receives the combined JDBC statement so that it can be cancelled.
      */
     <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
         return carrier.call();
     }
 
-    /** Returns whether an error from a combined statement should be attributed to the begin. */
+    /**
+     * Returns whether an error from a combined statement came from beginning the branch, rather than from the
+     * application's SQL.
+     */
     boolean isErrorOfBegin(SQLException error) {
         return false;
     }
@@ -294,8 +305,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns a check for writes made from now on. The check is valid only while the next savepoint to be set is the
-     * outermost one.
+     * Returns a function that asks the database whether anything has been written since this call. Set a savepoint
+     * next: the function is valid only while that savepoint is the outermost one.
      */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -315,7 +326,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Reverts the current local transaction's SET LOCAL values, as a real commit would. */
     public void endLocalSettings() {}
 
-    /** Replaces {@link #endLocalSettings} after reads that shared a savepoint. They must not have changed a setting. */
+    /**
+     * Used instead of {@link #endLocalSettings} after several queries ran in one savepoint. The run fails if any of
+     * them changed a setting.
+     */
     public void endSharedReads() {}
 
     /** Suspends the current local transaction's SET LOCAL values, and returns an action that reapplies them. */

@@ -13,8 +13,12 @@ import java.util.List;
 import java.util.Set;
 
 /**
- * Implements a branch as an XA transaction in MariaDB or MySQL. The library's queries specify their own limit, so that
- * the session's sql_select_limit cannot hide their results.
+ * Implements a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, XA END and XA
+ * PREPARE.
+ *
+ * <p>A branch that only read can usually skip the prepare. Because a SELECT may call a function that writes, this class
+ * confirms that by comparing the session's write counters (Handler_write and related status variables). The library's
+ * queries specify their own limit, so that the session's sql_select_limit cannot hide their results.
  */
 final class Mysql extends Dialect {
     /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
@@ -190,7 +194,10 @@ final class Mysql extends Dialect {
         run((commit ? "XA COMMIT " : "XA ROLLBACK ") + xid());
     }
 
-    /** Falls back to the pool's last known name, because a refused begin (during a drain, say) returns no name. */
+    /**
+     * Falls back to the pool's last known participant name. The database returns no name if it refuses to begin the
+     * branch, for example during a drain.
+     */
     @Override
     String participant() {
         String known = super.participant();
@@ -209,8 +216,8 @@ final class Mysql extends Dialect {
         counters = null; // A rollback may have changed the counters.
 
         if (catalogToRestore != null) {
-            // Do both. A driver that did not notice the application's USE treats setCatalog as a no-op, while USE alone
-            // could leave the driver's cached name out of date.
+            // Both USE and setCatalog are needed. A driver that did not notice the application's USE treats setCatalog
+            // as a no-op, while USE alone could leave the driver's cached name out of date.
             run("USE `" + catalogToRestore.replace("`", "``") + "`");
             connection.setCatalog(catalogToRestore);
             catalogToRestore = null;

@@ -46,7 +46,8 @@ public final class OnePhase {
 
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
-        // Makes a failed run send a Release, which alerts the cluster that this database may be refusing branches (F3).
+        // If the run fails, this flag makes the caller notify the cluster, which then learns that this database may be
+        // refusing branches (F3).
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;

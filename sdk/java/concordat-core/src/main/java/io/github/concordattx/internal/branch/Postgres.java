@@ -26,6 +26,11 @@ import java.util.stream.Collectors;
 /**
  * Implements a branch in PostgreSQL. To save round trips, the library's own statements are queued in {@code pending},
  * and sent as one batch when a result is needed or the application executes a statement.
+ *
+ * <p>A branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in stored routines
+ * in the {@code concordat} schema, such as begin_branch and keep_locks. The <em>opening statements</em>, BEGIN and the
+ * call to begin_branch, are deferred too, and can share a round trip with the application's first statement (see {@link
+ * BeginCarrier}).
  */
 final class Postgres extends Dialect {
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
@@ -37,8 +42,8 @@ final class Postgres extends Dialect {
 
     private static final String NO_SUCH_SAVEPOINT = "3B001";
     /**
-     * SQLSTATE prefixes attributed to the begin: refusals by begin_branch, and loss of the session, which ends the
-     * branch no matter which statement was running.
+     * SQLSTATE prefixes attributed to the opening statements: refusals by begin_branch, and loss of the session, which
+     * ends the branch no matter which statement was running.
      */
     private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
 
@@ -53,14 +58,17 @@ final class Postgres extends Dialect {
 
     private final List<String> pending = new ArrayList<>();
 
-    /** The begin to send with the first round trip, or null once it has been sent. */
+    /** The arguments for the opening statements, or null once those have been sent. */
     private Begin dueBegin;
-    /** Whether the begin is known to have succeeded. */
+    /** Whether the opening statements are known to have succeeded. */
     private boolean begun;
-    /** The error from a combined begin and first statement, kept until we know which part failed. Otherwise null. */
+    /**
+     * The error from a round trip that combined the opening statements with the application's first statement. It is
+     * kept until we know which part failed, and is otherwise null.
+     */
     private SQLException carrierError;
 
-    /** Whether a serializable branch may have been prepared without passing validation. */
+    /** Whether the branch may have been prepared without passing the serializability check that follows. */
     private boolean awaitsValidation;
 
     private boolean changedRows;
@@ -187,8 +195,8 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Rolls back a branch that was prepared but failed validation, since other serializable branches are waiting for
-     * it. This is safe without the agent: the receipt was never sent, so the branch cannot commit.
+     * Rolls back a branch that was prepared but failed its serializability check, since other serializable branches are
+     * waiting for it. This is safe without the agent: the receipt was never sent, so the branch cannot commit.
      */
     private void rollBackUnvalidated() {
         try {
@@ -260,7 +268,7 @@ final class Postgres extends Dialect {
             pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
                     + join(text.sessionSettings()) + "')");
         }
-        keepLocks(text); // If this queries the database, it also sends the pending begin.
+        keepLocks(text); // If this queries the database, it also sends the opening statements.
 
         boolean provenBeginIsDue = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation);
         if (!mayCarryBegin || !provenBeginIsDue || text.changesSettings()) {
@@ -388,8 +396,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Rolls back after a combined begin and statement failed, which also reveals the part that failed. The savepoint
-     * was sent between the two, so it exists only if the begin succeeded.
+     * Rolls back after a failed round trip that combined the opening statements with an application statement. This
+     * also reveals which part failed: the savepoint was sent between the two, so it exists only if the branch began
+     * successfully.
      */
     private void rollBackCarrier(String rollback) throws SQLException {
         try {
@@ -487,7 +496,7 @@ final class Postgres extends Dialect {
         return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
     }
 
-    /** Sends the pending begin, followed by the given statements in the same round trip. */
+    /** Sends the opening statements, followed by the given statements in the same round trip. */
     private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
         Begin begin = dueBegin;
         dueBegin = null;
@@ -528,8 +537,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Sends the begin as a parameterized statement. Most branches then use identical SQL, which the driver can keep
-     * prepared to save parsing. The driver's usual settings decide whether it does, so connection poolers still work.
+     * Sends the opening statements with bind parameters. Most branches then use identical SQL, which the driver can
+     * keep prepared to save parsing. The driver's usual settings decide whether it does, so connection poolers still
+     * work.
      */
     private List<String> runBegin(List<String> statements, Begin begin) throws SQLException {
         String text = String.join("; ", statements);

@@ -6,9 +6,17 @@ import io.github.concordattx.internal.wire.Receipt;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 
-/** Prepares a branch, or simply ends it if it was read-only. Each {@link Dialect} supplies the SQL. */
+/**
+ * Prepares a branch, or simply ends it if it was read-only. Each {@link Dialect} supplies the SQL.
+ *
+ * <p>Preparing is the first phase of two-phase commit: the database stores the branch durably, and keeps its locks
+ * until the cluster's decision arrives.
+ */
 public final class Prepare {
-    /** How many milliseconds past its timeout a watched branch's commit marker is kept. */
+    /**
+     * How many milliseconds after its timeout a branch's marker is kept if a service is polling for the outcome. The
+     * marker is the only evidence that the branch committed.
+     */
     public static final long MARKER_LIFE = 60_000;
 
     private Prepare() {}

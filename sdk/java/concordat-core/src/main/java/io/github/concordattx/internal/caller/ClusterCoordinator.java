@@ -14,7 +14,10 @@ import java.util.Collections;
 import java.util.LinkedHashMap;
 import java.util.Map;
 
-/** Runs transactions against a cluster. */
+/**
+ * Runs transactions against a real cluster, as opposed to {@link TestModeCoordinator}. Transaction functions go through
+ * {@link Retry}, while transactions that consist only of payloads are sent to the cluster directly.
+ */
 public final class ClusterCoordinator implements Coordinator {
     private final ClusterClient cluster;
     private final Tracing tracing;

@@ -15,7 +15,7 @@ import java.util.Map;
 
 /**
  * Collects the summary of a transaction that the console displays (L14). Without this report, the cluster would know
- * nothing about runs that roll back before their Submit. Reports omit error messages, which may contain application
+ * nothing about runs that roll back before asking to commit. Reports omit error messages, which may contain application
  * data.
  */
 final class Report {
@@ -113,7 +113,10 @@ final class Report {
         return BigDecimal.valueOf(millis, 3).toPlainString() + "s";
     }
 
-    /** Reports a rollback after the final run. A commit needs no separate request: its Submit carries the report. */
+    /**
+     * Reports a rollback after the final run. A commit needs no separate request: the commit request carries the
+     * report.
+     */
     void sendIfNews(ClusterClient cluster) {
         if (isNews) {
             boolean cancelled =

@@ -21,7 +21,13 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
 
-/** Retries a transaction function until a run commits, fails permanently, or exhausts the retry limit or deadline. */
+/**
+ * Retries a transaction function until a run commits, fails permanently, or exhausts the retry limit or deadline.
+ *
+ * <p>Each execution of the function is a {@link Run}. Only transient failures, such as deadlocks and lock timeouts, are
+ * retried, after a randomized backoff. If the application supplied its own transaction id as an idempotency key, this
+ * class also checks that the id has not been used.
+ */
 final class Retry {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
     private static final int MAX_REPEATED_CALLS = 3;
@@ -85,7 +91,8 @@ final class Retry {
                 boolean cutShort = request.run.hasTimedOut() && timeout < options.timeout() && last != null;
                 last = cutShort ? last : failed.exception;
 
-                // A second call that recurs in every run is made by the application, not by a retrying proxy.
+                // A SecondCall error can be caused by a proxy that sent one call twice, so it is retried a few times.
+                // If it keeps recurring, the application itself is making both calls.
                 boolean keepsCallingTwice =
                         last instanceof ConcordatException.SecondCall && ++repeatedCalls > MAX_REPEATED_CALLS;
                 if (!failed.retryable || keepsCallingTwice) {

@@ -20,8 +20,12 @@ import java.util.concurrent.CancellationException;
 import java.util.stream.Stream;
 
 /**
- * Executes a transaction function once and completes the run. A successful run asks the cluster to commit (Submit), or
- * commits in one phase. A failed run rolls back and asks the cluster to free any remaining branches (Release).
+ * Executes a transaction function once, and then commits or rolls back its work.
+ *
+ * <p>Two requests of the cluster's API end a run. <em>Submit</em> passes the receipts of the prepared branches and asks
+ * the cluster to commit. <em>Release</em> tells the cluster that the caller has given up, so that the branches can be
+ * rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not roll
+ * back until the cluster confirms an abort. A successful one-phase commit needs neither request.
  */
 final class Run {
     /**
@@ -65,7 +69,8 @@ final class Run {
         this.report = report;
         this.deadline = deadline;
 
-        // A chosen id rules out one-phase commit, because idempotency depends on the cluster's log.
+        // An id chosen by the application rules out one-phase commit, because only the cluster's log can detect a
+        // repeated id.
         chosenId = options.id() != null;
         allowsOnePhase = options.onePhaseCommit() && !chosenId;
     }
@@ -163,8 +168,8 @@ final class Run {
 
     private Failed failed(Throwable thrown) {
         Failure failure = request.run.failure();
-        // If we have seen neither a receipt nor a read for that participant, a proxy probably repeated the call, and a
-        // retry may succeed (L3).
+        // A service found that the run had already used its database. If we know of no earlier call to that database, a
+        // proxy probably sent the call twice, and a retry may succeed (L3).
         boolean repeatedCall = failure.kind() == Failure.Kind.SECOND_CALL
                 && !request.run.receipts.protectedReads().contains(failure.participant())
                 && request.run.receipts.all().stream()

@@ -41,6 +41,10 @@ import javax.net.ssl.SSLContext;
 /**
  * A client for the cluster's HTTP API. It discovers the leader and resends failed requests; each transmission of a
  * request is called a <em>try</em>. Durations are in milliseconds, and deadlines use the {@link Timers#now} clock.
+ *
+ * <p>The main requests are <em>Submit</em>, which asks the cluster to commit a run, and <em>Release</em>, which
+ * abandons a run. A try that timed out may still take effect, so the client tracks what may have been delivered. The
+ * caller needs that to tell a certain rollback from an unknown outcome.
  */
 public final class ClusterClient {
     private static final String SUBMIT = "/v1/transactions";
@@ -390,7 +394,7 @@ public final class ClusterClient {
         return call(status(id, deadline, false), message(SUBMIT + "/" + id, null), deadline, false).last;
     }
 
-    /** Asks whether an id is free, and throws a ClusterError if there is no answer. */
+    /** Asks whether a transaction id is still unused, and throws a ClusterError if there is no answer. */
     public Reply check(String id, long deadline) {
         Reply reply = call(
                         status(id, deadline, false), message(SUBMIT + "/" + id + ":check", Map.of()), deadline, false)
@@ -521,8 +525,9 @@ public final class ClusterClient {
     }
 
     /**
-     * A request body that records whether the client started to send it. Withdrawing the body guarantees that it was
-     * not sent and never will be, which no exception type can prove.
+     * A request body that records whether the HTTP client started to send it. After an error, the library tries to
+     * claim the body for itself. If that succeeds, the body was not sent and never will be, which the exception alone
+     * could not prove.
      */
     private record Body(BodyPublisher bytes, AtomicBoolean taken) implements BodyPublisher {
         boolean withdraw() {

@@ -10,9 +10,9 @@ import java.util.concurrent.Future;
  * Aborts requests that are stuck on a dead node or former leader, so that they can be resent elsewhere.
  *
  * <p>A machine that dies does not close its connections. A request sent to it would wait for its full timeout while the
- * run holds locks. Slowness alone proves nothing, however, since a Submit may be waiting for a vote. While any request
- * is slow, the detector therefore probes all nodes for evidence of a failover. See "Following a failover" in
- * docs/design/libraries/cluster.md.
+ * run holds locks. Slowness alone proves nothing, however, since a commit request may be waiting for a participant's
+ * vote. While any request is slow, the detector therefore probes all nodes for evidence of a failover. See "Following a
+ * failover" in docs/design/libraries/cluster.md.
  */
 final class FailureDetector {
     /** The number of milliseconds after which a request counts as slow. */
@@ -34,7 +34,10 @@ final class FailureDetector {
         this.unanswered = new int[nodes];
     }
 
-    /** Monitors one in-flight request. The alarm rings if the request should be resent to another node. */
+    /**
+     * Monitors one in-flight request. Its alarm interrupts the sending thread if the request should be resent to
+     * another node.
+     */
     final class Watch implements AutoCloseable {
         final Timers.Alarm alarm = new Timers.Alarm();
 
@@ -122,7 +125,11 @@ final class FailureDetector {
         }
     }
 
-    /** Returns why a request sent under the old status should be aborted, or null if it should keep waiting. */
+    /**
+     * Returns why a request should be aborted, or null if it should keep waiting. {@code old} is the cluster's status
+     * when the request was sent, {@code news} is its latest status, and {@code silent} means that the request's node
+     * has stopped answering probes.
+     */
     private static String reasonToGiveUp(ClusterClient.Status old, ClusterClient.Status news, boolean silent) {
         if (!news.cluster().equals(old.cluster())) {
             return null;

@@ -12,8 +12,14 @@ import java.util.List;
 import java.util.concurrent.Semaphore;
 
 /**
- * Isolates the calls that share a held branch, so that a call can be rolled back without losing earlier calls, and no
- * call inherits another's session state. Calls are identified by their step number within the {@link Hold}.
+ * Isolates the calls that share a held branch, which is a database transaction that stays open across several calls to
+ * a service. Each call starts with a savepoint, so it can be rolled back without losing earlier calls. Session state,
+ * such as a tenant or role, is restored between calls. The {@link Hold} numbers its calls, and refers to each as a
+ * <em>step</em>.
+ *
+ * <p>This class also guards against one kind of lost update. Suppose that a handler runs SELECT FOR UPDATE and then
+ * rolls back its local transaction. PostgreSQL releases the row lock, although the caller expects it to last. Unless
+ * the isolation level prevents lost updates, a write in a later call then fails the run.
  *
  * <p>One instance moves with the connection from each call's {@link HeldBranch} to the next. All methods require that
  * branch's lock.
@@ -120,7 +126,7 @@ final class CallSeparation implements CallBoundary {
 
     /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // The write probe covers the next savepoint, so it must be created first.
+        // The probe detects writes within the next savepoint, so create it before setting that savepoint.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }

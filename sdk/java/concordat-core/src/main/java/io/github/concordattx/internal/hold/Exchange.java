@@ -26,9 +26,12 @@ import java.util.concurrent.ThreadLocalRandom;
 import java.util.stream.Stream;
 
 /**
- * Resends a request until a replica of the service accepts it. A replica answers "elsewhere" if it is not the holder,
- * which is called a <em>miss</em> (H4), or "busy" if it has no free thread (H7). In both cases the handler has not run,
- * so resending is safe.
+ * Resends a request until a replica of the service accepts it.
+ *
+ * <p>A hold is an open database transaction in one replica, the <em>holder</em>, but a load balancer may send the run's
+ * next call to any replica. Each call therefore carries {@link Ticket}s, which name the holders. The wrong replica
+ * answers "elsewhere", which counts as a <em>miss</em> (H4). A replica with no free thread answers "busy" (H7). In both
+ * cases the handler has not run, so resending is safe.
  */
 public final class Exchange<R> {
     private static final String RUN = "Concordat-Run";
@@ -123,7 +126,10 @@ public final class Exchange<R> {
         }
     }
 
-    /** Skips the dead replicas that a load balancer may choose while the run has a hold. */
+    /**
+     * Sends the request. If the run has a hold, this also resends after a connection failure, because the load balancer
+     * may have picked a dead replica while the holder is still alive.
+     */
     private Answer<R> sendUntilConnected(Collection<Ticket> tickets, SignedHeader.End end) throws IOException {
         boolean hasHold = sender.tickets.areUsed() && !tickets.isEmpty();
         long giveUpAt = (Timers.now() + deadline) / 2;

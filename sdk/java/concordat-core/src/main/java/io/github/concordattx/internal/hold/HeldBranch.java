@@ -9,8 +9,9 @@ import io.github.concordattx.internal.wire.RunState;
 import java.sql.SQLException;
 
 /**
- * One call's view of a held branch. When the call ends, its work is kept or rolled back, and the connection passes to a
- * new instance for the next call.
+ * One call's view of a held branch, which is a database transaction that a service keeps open across the calls of a
+ * run. When the call ends, its work is kept or rolled back, and the connection passes to a new instance for the next
+ * call.
  */
 public final class HeldBranch {
     /** Adds a branch in a pool to the call's request. */
@@ -67,7 +68,10 @@ public final class HeldBranch {
         });
     }
 
-    /** Rolls back everything after the hold's first {@code steps} steps, before the next request starts work. */
+    /**
+     * Rolls back all but the hold's first {@code steps} calls, whose responses are the only ones that the caller is
+     * known to have received. This happens before the next request starts work.
+     */
     void rewind(int steps) {
         branch.lockedRun(() -> {
             if (branch.dialect() != null) {

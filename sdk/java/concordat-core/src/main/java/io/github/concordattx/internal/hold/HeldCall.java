@@ -9,8 +9,9 @@ import java.util.function.Consumer;
 import java.util.function.Supplier;
 
 /**
- * One call in a {@link Hold}. It collects the branches, callbacks and downstream holds that the request leaves to the
- * hold when it ends.
+ * One call to a service that keeps its branches open between calls; see {@link Hold}. The request ends when the service
+ * responds, but its work must survive until the run commits. This object collects that work for the hold: the request's
+ * branches, its callbacks, and the holds that it began in other services.
  */
 public final class HeldCall {
     /**

@@ -16,8 +16,8 @@ import java.util.concurrent.Future;
  * connections and returns them, so a handler's context and JDBC objects are valid only during its own call.
  *
  * <p>A service cannot know whether its response reached the caller. Each call is therefore recorded as a <em>step</em>
- * with its own ticket. The next request presents the last ticket that the caller received, and any later steps are
- * rolled back (H3).
+ * and answered with a <em>ticket</em>, a token that names that step. The next request presents the last ticket that the
+ * caller received, and any later steps are rolled back (H3).
  */
 public final class Hold {
     private static final int MAX_STEPS = 256;
@@ -187,8 +187,8 @@ public final class Hold {
     }
 
     /**
-     * Handles an end=drop request. The run may continue, so the response lists the protected reads of this hold and of
-     * its downstream holds.
+     * Rolls back the hold at the sender's request. The run may continue, so the response lists the databases in which a
+     * later write could cause a lost update, because this hold or its downstream holds had read them.
      */
     public ResponseHeader dropAndReportReads() {
         // If a call is still running, it is aborted without reporting its reads, so the list would be incomplete.

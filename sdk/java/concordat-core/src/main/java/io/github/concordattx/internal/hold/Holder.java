@@ -16,7 +16,13 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Semaphore;
 import javax.sql.DataSource;
 
-/** Tracks one service's holds in this process, and limits the threads and connections that they occupy (H7). */
+/**
+ * Tracks one service's holds in this process, and limits the threads and connections that they occupy (H7).
+ *
+ * <p>A hold keeps a run's database transaction open between calls, along with its connection and row locks. Without
+ * limits, holds could exhaust the connection pool, or requests waiting for their locks could occupy every server
+ * thread. When no thread is free, the service answers "busy" and the sender tries again.
+ */
 public final class Holder {
     private static final int LIMIT_OF_UNBOUNDED_POOL = 8;
 
@@ -43,7 +49,7 @@ public final class Holder {
         return maxHolds != null && maxHolds == 0;
     }
 
-    /** Returns why this service cannot hold, and what to change. */
+    /** Returns why this service's configuration does not allow holds, and how to fix it. */
     public Optional<String> obstacle() {
         if (name == null) {
             return Optional.of("it has no name. Set spring.application.name, or without Spring, Service.Builder.name");

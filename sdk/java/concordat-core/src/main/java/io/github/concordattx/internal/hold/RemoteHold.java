@@ -17,8 +17,11 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 
 /**
- * A hold in another service, as seen by the request whose call began it. That request is responsible for ending the
- * hold (H5). It reuses the original call's URL, credentials and client, so that it goes through the same gateways.
+ * A hold in another service, as seen by the request whose call began it.
+ *
+ * <p>The service keeps its branch open, and has returned a {@link Ticket} that identifies the hold. This request must
+ * eventually send the ticket back, asking the service either to prepare the work or to <em>drop</em> it, that is, roll
+ * it back (H5). It reuses the original call's URL, credentials and client, so that it goes through the same gateways.
  */
 public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     private static final long DROP_WAIT = 1000;
@@ -82,8 +85,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     }
 
     /**
-     * Rolls back the hold and collects its protected reads. The run fails if the service does not confirm, because a
-     * later write could depend on a read that is no longer protected.
+     * Rolls back the hold, and records which databases it had read, so that a later write to them cannot cause a lost
+     * update. The run fails if the service does not confirm, because those databases are then unknown.
      */
     public void dropAndLearnReads(Sender sender) {
         long timeout = sender.run.failure() == null ? sender.run.timeLeft() + 1 : DROP_WAIT;

@@ -9,7 +9,10 @@ import io.github.concordattx.internal.wire.Trace;
 import java.util.List;
 
 /**
- * The outgoing side of a request. It signs calls, tracks the run's tickets, and ends the holds that its calls began.
+ * The outgoing side of a request, which signs its calls and manages the holds that they begin.
+ *
+ * <p>A service that holds its branch open between calls returns a {@link Ticket} instead of a receipt. When this
+ * request ends, each such service must be asked either to prepare, which yields the receipts, or to roll back.
  */
 public final class Sender {
     final RunState run;
@@ -66,7 +69,8 @@ public final class Sender {
     }
 
     /**
-     * Like {@link #dropHolds}, for a run that continues. Fails the run unless the holds report their protected reads.
+     * Like {@link #dropHolds}, for a run that continues. Each service must report which databases it had read, so that
+     * a later write cannot cause a lost update. Otherwise the run fails.
      */
     public void dropHoldsAndLearnReads() {
         tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));

@@ -16,7 +16,13 @@ import java.util.Set;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 
-/** A request's view of its run's holds: the latest ticket from each service, and the holds that it must end. */
+/**
+ * Tracks the holds that a request knows about, and which of them it must end.
+ *
+ * <p>A service that keeps its branch open between calls returns a <em>ticket</em>, a token that identifies the hold and
+ * its latest call. Any service in the run may call that service next, so tickets travel in both directions: a request
+ * sends the latest ticket of every service with each call, and passes new tickets back in its own response.
+ */
 public final class Tickets {
     public final Holding holding;
 
@@ -33,7 +39,7 @@ public final class Tickets {
     }
 
     /**
-     * Starts with the tickets that a holding service received. The service's own ticket is replaced with "busy".
+     * Starts with the tickets that arrived with a service's request. The service's own ticket is replaced with "busy".
      * Otherwise, a downstream call back to this service would deadlock, waiting for the hold that this request
      * occupies.
      */
@@ -55,7 +61,7 @@ public final class Tickets {
         return followsHeldCalls;
     }
 
-    /** Runs the calls of a holding run one at a time, because each needs the previous call's tickets (H2). */
+    /** Runs calls one at a time if the run uses holds, because each call needs the previous call's tickets (H2). */
     public <T> T inTurn(RunState run, Work<T, IOException> call) throws IOException {
         if (!areUsed()) {
             return call.call();

@@ -3,7 +3,8 @@
  *
  * <p>A service normally prepares its branch before it responds. A prepared branch accepts no more statements, so a
  * second call could not see the first call's writes. With a <em>hold</em>, the service leaves the branch open and
- * returns a <em>ticket</em> instead of a receipt. The ticket names the replica and the latest call, or <em>step</em>.
+ * returns a <em>ticket</em> instead of a receipt. Each call that the hold serves is recorded as a <em>step</em>, and
+ * the ticket is a token that names the replica and the latest step.
  *
  * <p>For example, a caller creates an order and then adds a line to it:
  *

@@ -5,8 +5,11 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.util.concurrent.Semaphore;
 
 /**
- * Hooks that let a hold isolate the successive calls that share a branch. All methods are called with the branch's lock
- * held. The default implementations do nothing, which suits a branch that serves a single request.
+ * Hooks that keep successive calls apart when a service holds one branch open across them. Each call must be able to
+ * roll back separately, and must not inherit an earlier call's tenant or role.
+ *
+ * <p>All methods are called with the branch's lock held. The default implementations do nothing, which suits a branch
+ * that serves a single request.
  */
 public interface CallBoundary {
     CallBoundary NONE = new CallBoundary() {};

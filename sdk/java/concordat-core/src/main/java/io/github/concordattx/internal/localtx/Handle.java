@@ -11,7 +11,8 @@ import java.util.concurrent.ConcurrentHashMap;
 
 /**
  * The state behind one of the application's JDBC connections. The connection may be opened before a run and outlive it,
- * as with JPA's open-in-view pattern. It uses a {@link Session} inside a run, and its own pooled connection outside.
+ * as with JPA's open-in-view pattern. Inside a run, the handle shares the request's branch through a {@link Session}.
+ * Outside a run, it uses a pooled connection of its own. This class manages the switch between the two.
  */
 public final class Handle {
     public final Pool pool;

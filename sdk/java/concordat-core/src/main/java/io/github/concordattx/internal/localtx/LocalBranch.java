@@ -22,6 +22,10 @@ import java.util.function.Supplier;
  * Shares one {@link Branch} among all the connections that a request opens on a pool. Each connection gets a
  * {@link Session}. {@link Overlap} schedules their local transactions, and {@link Settings} keeps their session
  * settings apart. This state is guarded by the branch's lock.
+ *
+ * <p>The branch normally takes its physical connection from the pool. If the application already opened one before the
+ * run, as with JPA's open-in-view pattern, the branch borrows that connection instead. The session that supplied it is
+ * called the <em>lender</em>.
  */
 public final class LocalBranch {
     public final Branch branch;
@@ -186,8 +190,9 @@ public final class LocalBranch {
 
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
-            // In a hold, any change makes the connection unsafe to reuse. Settings restored between calls stay restored
-            // only until the prepare, and the application's reset may have been in a call that was rolled back.
+            // In a hold, any change makes the connection unsafe to reuse. The values that the library restores between
+            // calls last only until the branch is prepared, and the application's reset may have been in a call that
+            // was rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(heir(true));

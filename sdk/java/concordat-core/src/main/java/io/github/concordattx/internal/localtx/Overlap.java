@@ -30,12 +30,15 @@ import java.util.concurrent.locks.Condition;
  *       the run cannot commit.
  * </ol>
  *
- * <p>Any result that no serial order of the transactions explains fails the run. All methods need the branch's lock.
+ * <p>The run fails if the result could not have come from executing the transactions one after another. All methods
+ * require the branch's lock.
  */
 final class Overlap {
     private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
     private static final String BESIDE = "concordat_beside";
-    /** PostgreSQL caches this many subtransactions of a transaction. */
+    /**
+     * The number of subtransactions that PostgreSQL caches per transaction. More than that slow down other sessions.
+     */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
     final SharedState sharedState;
@@ -70,7 +73,10 @@ final class Overlap {
         sharedReads.continueAfter(earlierCall.sharedReads, itMayHaveWritten);
     }
 
-    /** Stops sharing the last read's savepoint, because a JDBC setter may execute a SET inside it. */
+    /**
+     * Stops later queries from reusing the last query's savepoint (see {@link SharedReads}), because a JDBC setter may
+     * execute a SET inside it.
+     */
     void beforeSetter() {
         sharedReads.withdraw();
     }
@@ -161,7 +167,7 @@ final class Overlap {
         }
     }
 
-    /** Runs a statement that has been admitted, or fetches its rows. */
+    /** Runs a statement that has passed all checks, or fetches its rows. */
     <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         try {
             return branch.watch(text, statement, method);
@@ -292,7 +298,10 @@ final class Overlap {
         });
     }
 
-    /** Tracks the savepoints that the application sets in SQL, so that they survive a suspension. */
+    /**
+     * Tracks the savepoints that the application sets in SQL, so that they can be recreated when the transaction
+     * becomes current again.
+     */
     private void trackSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         if (command.verb().equals("savepoint")) {
             transaction.addMark(command.name());

@@ -5,7 +5,11 @@ import io.github.concordattx.internal.localtx.SqlTokens.Token;
 import java.util.List;
 import java.util.Set;
 
-/** Recognizes queries with no apparent side effects, as specified by {@code sdk/testdata/plain-reads.json}. */
+/**
+ * Recognizes <em>plain reads</em>: queries whose text shows no side effects, because they call only harmless built-in
+ * functions. Consecutive plain reads can share one savepoint, which saves round trips; see {@link SharedReads}. The
+ * rules are specified by {@code sdk/testdata/plain-reads.json}.
+ */
 final class PlainReads {
     /** The keywords and built-in functions allowed before a parenthesis. Other functions may have side effects. */
     static final Set<String> WORDS = Set.of("""
@@ -22,7 +26,10 @@ final class PlainReads {
 
     private PlainReads() {}
 
-    /** Returns whether a statement has the syntax of a plain read. To qualify, it must also have no traits. */
+    /**
+     * Returns whether a statement has the syntax of a plain read. The scanner checks separately for other effects, such
+     * as locking rows.
+     */
     static boolean matches(List<Token> statement) {
         int first = 0;
         while (syntax(statement, first).equals("(")) {

@@ -10,8 +10,12 @@ import java.util.ArrayList;
 import java.util.List;
 
 /**
- * Emulates one local transaction, or one auto-commit statement, with savepoints in a branch. The savepoints exist in
- * the database only while this is the <em>current</em> transaction; see {@link Overlap}.
+ * Emulates one local transaction, or one auto-commit statement, with savepoints in a branch. A rollback returns to the
+ * transaction's savepoint, while a commit leaves the work in the branch until the global commit.
+ *
+ * <p>Several local transactions may be open on the branch's one connection, but only the <em>current</em> one has
+ * savepoints in the database. The others are <em>suspended</em>, and recreate their savepoints when they resume. {@link
+ * Overlap} decides which transaction is current.
  */
 final class SavepointTransaction {
     public enum Kind {

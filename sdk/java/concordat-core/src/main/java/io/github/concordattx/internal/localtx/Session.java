@@ -18,7 +18,13 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
 
-/** One application connection's view of a branch. It translates JDBC transaction methods into local transactions. */
+/**
+ * Represents one of the application's JDBC connections inside a run.
+ *
+ * <p>All connections that a request opens on a pool share one branch, and that database transaction must stay open
+ * until the global commit. A session therefore does not pass {@code setAutoCommit}, {@code commit} or {@code rollback}
+ * to the driver. It emulates them with savepoints, using one {@link SavepointTransaction} per local transaction.
+ */
 public final class Session {
     /** The connection properties that a pool may reset when a connection is returned. */
     private enum Namespace {
@@ -95,7 +101,7 @@ public final class Session {
         });
     }
 
-    /** Returns whether the next statement may share the round trip of the branch's begin. */
+    /** Returns whether the next statement may be sent in the same round trip as the SQL that begins the branch. */
     public boolean mayMergeBegin() throws SQLException {
         return !branch.hasBegun() && KnownPools.pipelinesStatements(connection);
     }
@@ -172,7 +178,7 @@ public final class Session {
         }
     }
 
-    /** Moves a result set's cursor. This may fetch rows when the statement's transaction is no longer current. */
+    /** Moves a result set's cursor. This may fetch rows while another local transaction is using the connection. */
     public <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             try {

@@ -9,8 +9,9 @@ import java.util.Set;
 import java.util.stream.Stream;
 
 /**
- * Prevents settings from leaking between the sessions of a branch. The application sees the sessions as separate
- * connections, so a schema or role set on one must not affect another that is open at the same time.
+ * Prevents settings from leaking between the JDBC connections that a request has open. Each is represented by a {@link
+ * Session}, and all of them share the branch's one physical connection. The application believes that they are
+ * separate, so a schema or role set on one must not affect another.
  *
  * <p>For example, if session A changes search_path, session B remembers the previous value. B's next statement is
  * allowed only if that value has been restored, and otherwise fails the run.
@@ -99,7 +100,10 @@ final class Settings {
         return touched;
     }
 
-    /** Returns the only open session that changed settings, or null if there is none or another changed some since. */
+    /**
+     * Returns the only open session that has changed settings. Returns null if there is no such session, or if another
+     * session changed settings after it did.
+     */
     Session soleOwner() {
         List<Session> owners = owners().toList();
         return owners.size() == 1 && open.get(owners.get(0)).expected.isEmpty() ? owners.get(0) : null;

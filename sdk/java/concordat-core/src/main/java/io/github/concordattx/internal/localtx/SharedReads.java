@@ -5,7 +5,9 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.sql.SQLException;
 
 /**
- * Lets consecutive plain reads in auto-commit mode share one savepoint, which saves a round trip per read.
+ * Lets consecutive auto-commit queries share one savepoint. In PostgreSQL, an error aborts the whole branch, so each
+ * statement normally gets its own savepoint, at the cost of a round trip. Sharing avoids that cost for <em>plain
+ * reads</em>, which are queries whose text shows no side effects.
  *
  * <p>If one read fails, rolling back to the savepoint also undoes the others. That is harmless unless one of them had a
  * hidden write, for example through a view. The database can cheaply detect writes only for the branch as a whole, so

@@ -21,6 +21,10 @@ import java.util.regex.Pattern;
 /**
  * Scans SQL to find what it may do, such as write, take locks or change settings. The expected results are specified by
  * {@code sdk/testdata/statements.json}.
+ *
+ * <p>The library uses the result to reject statements that cannot work in a branch, such as COMMIT, and to decide which
+ * savepoints and settings a statement needs. The scanner is not a full parser, and cannot see inside stored functions
+ * or views.
  */
 public final class SqlTextScanner {
     private static final Pattern SETTING = Pattern.compile("[a-z0-9_.$]+");

@@ -28,7 +28,14 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
-/** Decides whether an incoming request is refused, is served without a transaction, or joins its caller's. */
+/**
+ * Decides whether an incoming request is refused, is served without a transaction, or joins its caller's.
+ *
+ * <p>A request joins if its transaction header has a valid signature and its route accepts transactions. If the run
+ * uses holds, the header may also carry a <em>ticket</em>, a token that names the replica that keeps this service's
+ * branches open. The request then resumes that hold, or is rejected so that the sender tries another replica. This
+ * class also answers the final request with which a caller prepares or rolls back a hold.
+ */
 public final class Admission {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Service");
 
@@ -123,7 +130,8 @@ public final class Admission {
                     .prepareHold());
         }
 
-        // If the hold has already ended, its protected reads are unknown, so the run must not continue.
+        // If the hold has already ended, we no longer know which databases it read. A later write could cause a lost
+        // update, so the run must not continue.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");

@@ -22,7 +22,14 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.atomic.AtomicBoolean;
 
-/** An outgoing call to a service. It follows redirects, and collects the receipts and tickets from all responses. */
+/**
+ * An outgoing call to a service, including any redirects that it follows.
+ *
+ * <p>Each response accounts for the service's work in a signed header. The header contains receipts for prepared
+ * branches, or <em>tickets</em>, which identify branches that the service holds open for later calls. This class
+ * collects both, and adds them to the request if the call succeeds. A successful response without the header fails the
+ * run, because the service may have committed its work outside the transaction.
+ */
 public final class Call {
     private static final int MAX_REDIRECTS = 5;
 
@@ -107,7 +114,8 @@ public final class Call {
             throw new IOException("the call has been cancelled");
         }
 
-        // After a redirect, send the newest tickets. An older ticket would roll back the redirecting request's work.
+        // After a redirect, send the newest tickets. A service takes an older ticket to mean that its last response was
+        // lost, and would roll back the work that it did before redirecting.
         Map<String, Ticket> known = request.sender.tickets.latest();
         known.putAll(tickets);
 
@@ -185,7 +193,10 @@ public final class Call {
         request.checkProtectedReads(receipts);
     }
 
-    /** Refines the advice for a second-call failure using this request's other calls, which the service cannot see. */
+    /**
+     * Improves the advice in a SecondCall error, which means that the run used one database twice. The cause often
+     * shows in this request's other calls, which the service cannot see.
+     */
     private Failure withBestAdvice(Failure failure, CallLog.Entry logged, String source) {
         if (failure.kind() != Failure.Kind.SECOND_CALL) {
             return failure;

@@ -7,7 +7,8 @@ import io.github.concordattx.internal.wire.RunState;
 import java.util.Map;
 
 /**
- * Associates a thread with the request that it is working for. Other threads have no context.
+ * The thread-local state through which data sources and HTTP clients find the current request. It is set while a
+ * handler or transaction function runs, and can be propagated to tasks on other threads.
  *
  * @param request the request, or null for outside work
  * @param joined false for a task that was handed to an executor without {@code Concordat.propagate}

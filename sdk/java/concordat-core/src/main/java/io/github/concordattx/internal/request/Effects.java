@@ -13,6 +13,9 @@ import java.util.function.Consumer;
  * Records what a request does outside its own databases: calls, payloads and callbacks. Rolling back a local
  * transaction cannot undo these effects. Each effect therefore records its thread and its position in the history, so
  * that a rollback can identify the effects that it should have covered.
+ *
+ * <p>For example, a {@code @Transactional} method calls a service that writes, and then rolls back. The service's
+ * branch would still commit with the run, so the request is no longer allowed to succeed.
  */
 public final class Effects {
     /** One call, payload, callback, or task for another thread. */
@@ -58,7 +61,10 @@ public final class Effects {
         return effect;
     }
 
-    /** Records whether a call wrote. Receipts alone do not show this, because a held call returns none. */
+    /**
+     * Records whether a call wrote. Receipts alone do not show this, because a service that holds its branch open
+     * returns none.
+     */
     synchronized void addCall(Effect call, boolean wrote) {
         call.commitsSomething = wrote;
     }

@@ -22,7 +22,14 @@ import java.util.Objects;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 
-/** A request that a service has admitted. It runs the handler, and then prepares, holds or rolls back its work. */
+/**
+ * A request whose transaction the service has joined. This class runs the handler, ends its work, and builds the signed
+ * response header.
+ *
+ * <p>After a success, the branches are normally prepared and the header lists their receipts. If the run uses holds,
+ * the branches stay open instead, and the header carries a <em>ticket</em>, a token that the caller presents with its
+ * next call. After a failure, the handler's writes are rolled back.
+ */
 public final class Incoming implements Joined {
     final Request request;
     private final SignedHeader header;
@@ -88,7 +95,9 @@ public final class Incoming implements Joined {
         });
     }
 
-    /** Serves the request that exchanges a hold for receipts (H5). */
+    /**
+     * Serves the caller's final request to a hold: prepares the work of all its calls and returns the receipts (H5).
+     */
     ServiceReply prepareHold() {
         ServiceReply answer = conclude(200, () -> {
             request.hold().passToPrepare(request.heldCall);
@@ -203,8 +212,8 @@ public final class Incoming implements Joined {
     private ResponseHeader holdWithoutWrites() {
         request.heldCall.branches().forEach(HeldBranch::undoCall);
 
-        // Undo downstream writes by withholding their tickets and receipts. Drop the downstream holds now, before the
-        // next call can enter and begin them again.
+        // If the failed handler called services that wrote, leave their tickets and receipts out of the response, so
+        // that those writes cannot commit. Roll back their holds now, before the next call can begin new ones.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
             request.confirmation.withhold();
@@ -217,7 +226,7 @@ public final class Incoming implements Joined {
         return response(List.of(), callsHaveWritten ? Stream.ofNullable(own).toList() : withChangedTickets(own), true);
     }
 
-    /** Returns the service's new ticket, or null if it holds nothing. */
+    /** Adds this call to the hold. Returns the new ticket, or null if there is nothing to hold. */
     private Ticket keepStep() {
         Ticket own = request.hold().keep(request.heldCall);
         if (own != null) {

@@ -116,10 +116,11 @@ public final class Request {
     }
 
     /**
-     * Returns whether the response may confirm that the run is serializable; see {@link Confirmation}.
+     * Returns whether the response may confirm that all of the request's reads will be checked for serializability; see
+     * {@link Confirmation}. Reads that were rolled back cannot be checked, so a request that rolls back qualifies only
+     * if it used no database and made no call.
      *
-     * @param keepsWork whether the response includes receipts or tickets for the request's work. If not, the work is
-     *     rolled back, so the level can be confirmed only if the request used no database and made no call
+     * @param keepsWork true if the request's branches are prepared or held, and false if they are rolled back
      */
     boolean confirmsLevel(boolean keepsWork) {
         synchronized (run) {
@@ -238,7 +239,8 @@ public final class Request {
 
     /** Returns whether all of the run's work is in a single local branch (L16). Call this after {@link #finishWork}. */
     public boolean mayCommitInOnePhase() {
-        boolean needsValidation = run.terms.serializable(); // Only a prepared branch can be validated.
+        // Only a prepared branch can be checked for serializability across databases.
+        boolean needsValidation = run.terms.serializable();
         return !needsValidation
                 && !called
                 && effects.payloads().isEmpty()

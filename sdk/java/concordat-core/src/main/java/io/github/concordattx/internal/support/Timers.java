@@ -96,7 +96,7 @@ public final class Timers {
         return within(millis, new Alarm(), wait);
     }
 
-    /** Like {@link #within(long, Work)}, but other threads can end the wait early by ringing this thread's alarm. */
+    /** Like {@link #within(long, Work)}, but other threads can end the wait early through the given {@link Alarm}. */
     public static <T, E extends Exception> T within(long millis, Alarm alarm, Work<T, E> wait)
             throws E, TimeoutException {
         Future<?> timer = schedule(millis, () -> alarm.ring("timed out after " + millis + " ms"));

@@ -6,8 +6,13 @@ import java.util.List;
 import java.util.Optional;
 
 /**
- * Records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors (L3). The log
- * is purely diagnostic, and never affects the outcome. This class is thread-safe.
+ * Records a request's outgoing calls. The log is purely diagnostic, and never affects the outcome. This class is
+ * thread-safe.
+ *
+ * <p>The calls appear in the rollback reports that the console displays (L14). They also help to explain a
+ * <em>second-call</em> failure, in which a run used one database in two separate database transactions (L3). The remedy
+ * depends on whether the application called one service twice, two services share the database, or a proxy repeated a
+ * call. Only the sender sees enough calls to tell these cases apart.
  */
 public final class CallLog {
     private static final String ONLY_HOLD = "Set the option hold on the caller's transaction (in Java, hold(true) or"
@@ -70,7 +75,7 @@ public final class CallLog {
             return !header.leaf() || !header.tickets().isEmpty();
         }
 
-        /** Returns whether the call returned a receipt or a protected read for the participant. */
+        /** Returns whether the response shows that the call wrote to or read from the participant. */
         private boolean hasUsed(String participant) {
             return header.value().contains(" " + participant + "=")
                     || header.reads().contains(participant);
@@ -115,7 +120,10 @@ public final class CallLog {
         return Optional.of(mayShareDatabase ? Holding.ON.adviceForSecondCall() : REPEATED);
     }
 
-    /** Returns the remedy for a read and a write in two database transactions. */
+    /**
+     * Returns the remedy for a run that read the participant in one database transaction and wrote to it in another,
+     * which risks a lost update.
+     */
     public String adviceAfterProtectedRead(String participant) {
         List<Entry> users =
                 all().stream().filter(call -> call.hasUsed(participant)).toList();
@@ -126,8 +134,9 @@ public final class CallLog {
     }
 
     /**
-     * Returns advice for two calls that used one database. Different service names prove that they share it only if
-     * both are leaves, which made no calls. Otherwise both may have called a third service, and a hold would help.
+     * Returns advice for two calls that used one database. If the calls went to different services and neither service
+     * made calls of its own, those services must share the database. Otherwise, both calls may have ended up at the
+     * same service, and a hold would help.
      */
     private static String adviceForPair(ResponseHeader first, ResponseHeader second) {
         if (first.leaf() && second.leaf() && !first.service().equals(second.service())) {

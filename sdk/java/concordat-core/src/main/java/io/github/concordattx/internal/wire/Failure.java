@@ -6,7 +6,9 @@ import java.util.List;
 import java.util.function.Supplier;
 
 /**
- * The reason why a run cannot commit.
+ * The reason why a run cannot commit. A failure is recorded in addition to being thrown, so it takes effect even if the
+ * application catches the exception. A service reports it in its response header, for example as "failed conflict
+ * deadlock", and the caller decides from its kind whether to retry.
  *
  * @param participant the database in which the failure occurred, or "" if unknown or not applicable
  * @param cause the underlying exception, or null

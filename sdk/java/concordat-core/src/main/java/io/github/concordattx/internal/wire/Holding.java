@@ -1,6 +1,12 @@
 package io.github.concordattx.internal.wire;
 
-/** Whether a request uses holds and, if not, why. This determines the advice given in a second-call error. */
+/**
+ * Whether a request uses holds and, if not, why.
+ *
+ * <p>A run fails with a SecondCall error if it uses one database in two separate database transactions. A hold normally
+ * prevents that, by keeping a service's transaction open between calls. Each constant carries the advice that the error
+ * gives in its situation.
+ */
 public enum Holding {
     /** The caller did not ask for holds. We cannot tell which service got the first call, so advise on both cases. */
     NOT_ASKED("If both calls go to one service, set the option hold on the caller's transaction (in Java, hold(true) or"
@@ -10,7 +16,10 @@ public enum Holding {
     TURNED_OFF("This service has max holds 0, so it cannot keep its transaction open. Raise maxHolds (in Spring,"
             + " concordat.service.max-holds). If another service or the caller uses the same database, that does"
             + " not help"),
-    /** The request calls back into a service whose hold is occupied by a request that is waiting for it. */
+    /**
+     * Service A called B, and B is now calling A. This request cannot use A's hold, because A's first request is still
+     * using it.
+     */
     CALL_BACK("This is a call-back to a service that is waiting for its own call. Pass the data with"
             + " that call, or call this service after it has responded. Otherwise"),
     /** The request uses holds. */

@@ -3,7 +3,7 @@ package io.github.concordattx.internal.wire;
 import java.security.SecureRandom;
 import java.util.regex.Pattern;
 
-/** Validates transaction ids, and generates the random parts of ids, runs and tickets. */
+/** Validates transaction ids, and generates the random parts of the identifiers used in headers. */
 public final class Names {
     private static final Pattern ID = Pattern.compile(Receipt.ID);
     static final SecureRandom RANDOM = new SecureRandom();

@@ -4,7 +4,11 @@ import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Set;
 
-/** Collects the receipts returned by a request's calls, and the protected reads of the request and its calls. */
+/**
+ * Collects what a request knows about the run's use of databases: the receipts that its calls returned, and the
+ * participants that were only read. The receipts are needed for the commit. The reads are needed to detect a lost
+ * update, in which one call reads a row and a later call overwrites it in a different database transaction.
+ */
 public final class Receipts {
     /** The maximum number of branches in a run. */
     public static final int MAX = 64;

@@ -10,12 +10,17 @@ import java.util.stream.Collectors;
 /**
  * The parsed {@code Concordat-Receipts} response header, without its signature.
  *
+ * <p>A service uses this header to tell its caller what became of a request's work. It consists of a value followed by
+ * optional parameters, as in {@code 1 RECEIPT;service=stock}. The value lists the receipts of the prepared branches, or
+ * reports a failure. Branches that are held open for later calls have no receipts yet, and are identified by {@link
+ * Ticket}s instead.
+ *
  * @param value the part before the parameters, such as "none" or "failed conflict"
- * @param reads the participants in which a protected read has ended; see {@link Receipts#protectedReads}
+ * @param reads the participants where a later write could lose an update; see {@link Receipts#protectedReads}
  * @param participant the participant in which a failure occurred, or ""
- * @param readOnly whether the work behind the tickets included no writes
+ * @param readOnly whether the call added no writes to the holds that the tickets identify
  * @param unavailable whether a database or service was unable to take part in the request or its calls
- * @param serializable in a serializable run, whether the receipts and tickets cover all of the request's reads
+ * @param serializable in a serializable run, whether all of the request's reads will be checked for conflicts
  * @param reason a human-readable explanation of a failure or refusal, or ""
  * @param service the name of the responding service, or ""
  * @param leaf whether that service made no calls and used at most one pool

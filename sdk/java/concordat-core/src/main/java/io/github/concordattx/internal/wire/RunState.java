@@ -7,9 +7,15 @@ import java.util.function.Consumer;
 /**
  * One request's view of its run: the {@link Terms}, the remaining time, and whether the run can still commit. The lower
  * layers share this object, so they do not depend on the request itself. This class is thread-safe.
+ *
+ * <p>An application can catch any exception, so throwing one is not enough to stop a commit. The library also records
+ * each failure here, and checks the record before further work and before it prepares.
  */
 public final class RunState {
-    /** Advice appended to every error that a background job can encounter. */
+    /**
+     * Advice appended to the errors about a missing or ended transaction, because a background job that the request
+     * started is a common cause.
+     */
     public static final String JOB_ADVICE =
             "For a background job, use Concordat.afterCommit or a job queue in the database,"
                     + " because the request's rows are not visible before the commit; only the queue survives a crash (see"

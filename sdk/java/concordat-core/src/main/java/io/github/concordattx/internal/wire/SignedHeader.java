@@ -7,8 +7,8 @@ import java.util.Optional;
  * The signed transaction header of one call. Response signatures are derived from it, so a response cannot be replayed
  * for a different call.
  *
- * @param tickets the run's tickets, or null if the sender does not ask for a hold
- * @param end how to end the hold, or null for an ordinary call
+ * @param tickets the tokens that identify the run's open holds, or null if the sender does not ask for a hold
+ * @param end whether to prepare or roll back the service's hold, or null for an ordinary call
  */
 public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, String signature, Keys.Key key) {
     public enum End {

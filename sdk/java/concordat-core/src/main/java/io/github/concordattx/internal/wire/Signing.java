@@ -10,7 +10,12 @@ import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Signs and verifies the transaction header. The resulting {@link SignedHeader} does the same for the response. */
+/**
+ * Signs and verifies the transaction header. The resulting {@link SignedHeader} does the same for the response.
+ *
+ * <p>A service that joins a transaction keeps locks on its caller's behalf, so it must authenticate the caller. The
+ * signature is an HMAC-SHA256 with a key that both share. The header also expires, which limits replay.
+ */
 public final class Signing {
     private static final Set<String> KNOWN_PARAMETERS = Set.of(
             "timeout",

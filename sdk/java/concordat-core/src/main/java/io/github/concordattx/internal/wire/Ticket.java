@@ -9,7 +9,9 @@ import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /**
- * The token that a service returns instead of a receipt while it holds its branches open.
+ * The token that a service returns instead of a receipt while it holds its branches open between calls. The caller
+ * sends the ticket with later requests. From it, a replica can tell whether it owns the hold, and which call the caller
+ * last saw succeed.
  *
  * @param state "busy", "done", or HOLDER.STEP, which identifies a replica and one execution of a call there
  */
@@ -18,7 +20,7 @@ public record Ticket(String service, String state) {
     public static final int MAX_IN_RUN = 32;
     /** The service is waiting for the call that carries this ticket. */
     public static final String BUSY = "busy";
-    /** The hold has been exchanged for receipts. */
+    /** The service has prepared the hold and returned its receipts. */
     public static final String DONE = "done";
 
     private static final Pattern FORM = Pattern.compile("(" + NAME + ")@(busy|done|[A-Za-z0-9]{16}\\.[A-Za-z0-9]{16})");

@@ -20,12 +20,15 @@ import java.util.Set;
 import java.util.UUID;
 
 /**
- * Saves a round trip by sending a branch's begin together with its first prepared statement. The SQL of a prepared
- * statement cannot change, so for one execution this class substitutes another statement, whose SQL is prefixed with
- * the begin. The optimization applies only if the application has done nothing but bind immutable values.
+ * Saves a round trip by sending the SQL that begins a branch together with the application's first {@code
+ * PreparedStatement}.
+ *
+ * <p>The SQL of a prepared statement cannot change. For one execution, this class therefore substitutes another
+ * statement, which has the library's SQL as a prefix, and binds the same parameters to it. The optimization applies
+ * only if the application has done nothing with the original but bind immutable values.
  */
 final class FirstStatement {
-    /** Low enough to leave room for the begin's parameters within the limit of every driver version. */
+    /** Low enough to leave room for the prefix's parameters within the limit of every driver version. */
     private static final int MAX_PARAMETERS = 32_000;
 
     private static final Set<String> RESULT_GETTERS =
@@ -126,7 +129,10 @@ final class FirstStatement {
         return text.onlyChangesRows() && !mayReturnRows && !method.equals("executeQuery");
     }
 
-    /** Checks that no driver property has set a query timeout or fetch size, which would also apply to the begin. */
+    /**
+     * Checks that no driver property has set a query timeout or fetch size, which would also apply to the library's
+     * prefix.
+     */
     private boolean hasDefaultOptions() throws SQLException {
         return !original.isClosed() && original.getQueryTimeout() == 0 && original.getFetchSize() == 0;
     }

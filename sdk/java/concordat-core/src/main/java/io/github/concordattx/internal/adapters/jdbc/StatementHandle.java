@@ -18,7 +18,11 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 
-/** The proxy for a statement of a {@link ConnectionHandle}. It routes all database access through the session. */
+/**
+ * The proxy for a JDBC statement created by a {@link ConnectionHandle}. Inside a run, every method that reaches the
+ * database goes through the connection's {@link Session}, which sets the necessary savepoints and rejects SQL that
+ * cannot work in a branch.
+ */
 final class StatementHandle implements InvocationHandler {
     private static final Set<String> MOVES = Set.of("next", "previous", "first", "last", "absolute", "relative");
 
@@ -29,7 +33,7 @@ final class StatementHandle implements InvocationHandler {
     private final Connection connection;
     private final Statement statement;
     private final String prepared;
-    /** Non-null only if the statement may be sent together with its branch's begin. */
+    /** Non-null only if the statement may be sent together with the SQL that begins its branch. */
     private final FirstStatement first;
     /** Bound values by parameter index. They may supply a setting's name or scope, as in set_config(?, ?, ?). */
     private final Map<Integer, String> parameters = new HashMap<>();

@@ -8,7 +8,7 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
 
 /**
- * Tracks the keys in one cache whose rows were changed by runs with a still unknown outcome. Cached values for these
+ * Tracks the keys in one cache whose rows were changed by runs whose outcome is not yet known. Cached values for these
  * keys may already be stale, because a service learns of a commit later than its caller does.
  */
 final class OpenChanges {

@@ -11,7 +11,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 /**
  * The view of a Spring cache from inside a run. Once the request has written, it bypasses the cache: reading would miss
  * its own changes, and populating would publish them before the commit. Updates then become evictions. The same applies
- * after an earlier held call, whose uncommitted writes this request may see.
+ * if a service holds a branch open from an earlier call, because this request may see that call's uncommitted writes.
  */
 final class TransactionalCache implements Cache {
     private final Cache target;

@@ -19,6 +19,9 @@ import org.springframework.web.servlet.mvc.method.annotation.ResponseBodyAdvice;
 /**
  * Tells the filter whether a controller returned or threw an exception, which the response alone does not reveal. It
  * never modifies the response.
+ *
+ * <p>An {@code @ExceptionHandler} can turn an exception into status 200, for example. Without this observer, {@code
+ * ConcordatFilter} would then prepare the failed controller's partial work.
  */
 @ControllerAdvice
 final class MvcObserver implements HandlerExceptionResolver, ResponseBodyAdvice<Object>, PriorityOrdered {

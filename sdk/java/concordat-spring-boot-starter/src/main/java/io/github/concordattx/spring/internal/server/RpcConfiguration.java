@@ -74,7 +74,10 @@ final class RpcConfiguration {
             return beans.getBeanNamesForType(ServiceConfig.class, true, false).length > 0;
         }
 
-        /** Drains the holds. Dubbo shuts down on this event, before any lifecycle bean, so this is the last chance. */
+        /**
+         * Waits for the open holds to end. Dubbo shuts down on this event, before any lifecycle bean stops, and callers
+         * cannot reach their holds afterwards.
+         */
         @Override
         public void onApplicationEvent(ContextClosedEvent event) {
             if (beans.equals(event.getApplicationContext().getAutowireCapableBeanFactory()) && hasProviders()) {

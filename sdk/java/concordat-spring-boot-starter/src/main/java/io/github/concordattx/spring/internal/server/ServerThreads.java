@@ -4,7 +4,10 @@ import java.util.stream.Stream;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.core.env.Environment;
 
-/** Determines how many requests the embedded server can handle concurrently. Each hold reserves one of its threads. */
+/**
+ * Determines how many requests the embedded server can handle concurrently. The service needs this number to reserve a
+ * thread for each hold, so that the call that releases the hold's locks can always be served.
+ */
 public final class ServerThreads {
     private static final int DEFAULT = 200;
     private static final int FIRST_JAVA_WITH_VIRTUAL_THREADS = 21;

@@ -59,7 +59,9 @@ public final class ServiceConfiguration {
         return name.isEmpty() ? null : name.substring(0, Math.min(name.length(), MAX_NAME));
     }
 
-    /** Drains the holds before the web server stops, because they can finish only while it accepts requests. */
+    /**
+     * Waits for the open holds to end before the web server stops, because callers must still be able to reach them.
+     */
     @Bean
     SmartLifecycle concordatDrain(ConfigurableListableBeanFactory beans, ConcordatProperties properties) {
         return new AtStop(

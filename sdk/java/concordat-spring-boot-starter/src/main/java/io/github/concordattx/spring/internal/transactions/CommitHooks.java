@@ -16,6 +16,10 @@ import org.springframework.util.ClassUtils;
 
 /**
  * Defers a local transaction's after-commit hooks until the global commit, by wrapping them before Spring calls them.
+ *
+ * <p>Inside a run, a {@code @Transactional} method's commit only releases a savepoint, and its work can still roll
+ * back. Without this class, a {@code @TransactionalEventListener} could send a confirmation email for an order that
+ * never commits.
  */
 final class CommitHooks implements TransactionSynchronization {
     private final List<String> cleanupClasses;

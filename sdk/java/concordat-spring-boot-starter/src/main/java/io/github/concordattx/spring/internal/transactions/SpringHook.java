@@ -11,8 +11,8 @@ import java.util.function.Consumer;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * Manages Spring's thread-bound transactions and persistence contexts around each run of a caller. This class is public
- * only for {@link ServiceLoader}.
+ * Manages Spring's thread-bound transactions and persistence contexts around each execution of a transaction function.
+ * This class is public only for {@link ServiceLoader}.
  */
 public final class SpringHook implements FrameworkHook {
     public static final boolean TRANSACTIONS =
