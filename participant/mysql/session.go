@@ -123,10 +123,21 @@ func (s *session) kill() {
 	}
 }
 
-// destroy closes the connection.
+// destroy closes the connection. If the Work has left a statement running, that happens when the statement ends.
 func (s *session) destroy() {
 	s.destroyed = true
-	_ = s.raw.driverConn.Close()
+	if s.raw.guard.isBusy() {
+		go s.close()
+	} else {
+		s.close()
+	}
+}
+
+func (s *session) close() {
+	// The driver is not safe for concurrent use, and database/sql closes the Work's abandoned rows on a goroutine of its
+	// own. Raw takes the lock that serializes the two.
+	_ = s.conn.Raw(func(any) error { return s.raw.Close() })
+
 	// Close blocks until the Work has closed its rows, which may never happen.
 	go func() { _ = s.conn.Close() }()
 }
