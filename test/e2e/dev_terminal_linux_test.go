@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // openShell starts an interactive shell on a pseudoterminal. The returned function types keys, and waits for a text.
@@ -57,11 +58,26 @@ func openShell(t *testing.T, env ...string) (press func(keys, want string)) {
 	}
 }
 
+// awaitStop waits until the process whose pid is in pidFile has stopped. A shell prints its prompt without waiting for
+// its children's descendants, and until a descendant has stopped, its pending read can still consume a typed character.
+func awaitStop(t *testing.T, pidFile string) {
+	t.Helper()
+	pid, err := os.ReadFile(pidFile)
+	must(t, err)
+
+	eventually.True(t, "the command stops", func() bool {
+		status, err := os.ReadFile("/proc/" + strings.TrimSpace(string(pid)) + "/status")
+		must(t, err)
+		return strings.Contains(string(status), "T (stopped)")
+	})
+}
+
 func TestDevCommandUsesTheTerminal(t *testing.T) {
 	t.Parallel()
 	const ctrlC, ctrlD, ctrlZ = "\x03", "\x04", "\x1a"
-	press := openShell(t, "HOME="+t.TempDir(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"), "LC_ALL=C", "PS1=status $?>",
-		`ECHO=echo ready; while read line; do echo "got $line"; done`, "SLEEP=echo ready; exec sleep 600",
+	home := t.TempDir()
+	press := openShell(t, "HOME="+home, "PATH="+cluster.Program("")+":"+os.Getenv("PATH"), "LC_ALL=C", "PS1=status $?>",
+		`ECHO=echo $$ >~/pid; echo ready; while read line; do echo "got $line"; done`, "SLEEP=echo ready; exec sleep 600",
 		`HANDLE=trap "exit 2" INT; echo ready; while :; do sleep 0.1; done`,
 		`SURVIVE=trap "echo survived" INT; echo ready; while :; do sleep 0.1; done`)
 	press("", "status 0>")
@@ -71,6 +87,7 @@ func TestDevCommandUsesTheTerminal(t *testing.T) {
 		press(`concordat dev -- sh -c "$ECHO" `+pipe+"\n", "ready")
 		press("one\n", "got one")
 		press(ctrlZ, "status 148>")
+		awaitStop(t, home+"/pid")
 		press("fg\n", "concordat dev")
 		press("two\n", "got two")
 		press(ctrlC, "status 130>")
