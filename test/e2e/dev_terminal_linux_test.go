@@ -79,7 +79,8 @@ func TestDevCommandUsesTheTerminal(t *testing.T) {
 	press := openShell(t, "HOME="+home, "PATH="+cluster.Program("")+":"+os.Getenv("PATH"), "LC_ALL=C", "PS1=status $?>",
 		`ECHO=echo $$ >~/pid; echo ready; while read line; do echo "got $line"; done`, "SLEEP=echo ready; exec sleep 600",
 		`HANDLE=trap "exit 2" INT; echo ready; while :; do sleep 0.1; done`,
-		`SURVIVE=trap "echo survived" INT; echo ready; while :; do sleep 0.1; done`)
+		// timeout(1) exits on a signal that arrives before it has recorded its child's pid, so wait until it sleeps.
+		`SURVIVE=trap "echo survived" INT; until grep -q sleeping /proc/$PPID/status; do :; done; echo ready; while :; do sleep 0.1; done`)
 	press("", "status 0>")
 	press("set -o pipefail\n", "status 0>")
 
