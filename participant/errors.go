@@ -1,21 +1,21 @@
 package participant
 
 import (
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/server"
-	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Refuse returns an error for work that the application does not allow, such as booking a full flight. The transaction
 // aborts with the reason APPLICATION and is not retried. Its caller receives the first 512 bytes of the message.
 func Refuse(format string, args ...any) error {
-	return resource.Abort(pb.Reason_APPLICATION, format, args...)
+	return abort.Errorf(pb.Reason_APPLICATION, format, args...)
 }
 
 // Conflict returns an error for work that may succeed once another transaction has ended. The transaction is retried
 // until its caller's deadline, and then aborts with the reason CONFLICT.
 func Conflict(format string, args ...any) error {
-	return resource.Abort(pb.Reason_CONFLICT, format, args...)
+	return abort.Errorf(pb.Reason_CONFLICT, format, args...)
 }
 
 // Transient marks err as temporary, such as a lost connection or a busy database. After such an error the work is

@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
@@ -102,7 +103,7 @@ func TestServiceOfTheExample(t *testing.T) {
 	payload := []byte(`{"flight": "LH1"}`)
 	for i, want := range []string{`VOTE_PREPARED {"seat": 1}`, `VOTE_PREPARED {"seat": 2}`, "VOTE_ABORTED LH1 is full"} {
 		ref := resource.Ref{ID: fmt.Sprint("t", i), Attempt: resource.Attempt{Generation: 1, Term: 1, Sequence: uint64(i) + 1}, Digest: fsm.DigestOf(payload)}
-		req := &pb.PrepareRequest{Fence: fence, Branch: ref.Proto("seats"), Payload: payload, BudgetMs: 30_000}
+		req := &pb.PrepareRequest{Fence: fence, Branch: branchref.ToProto(ref, "seats"), Payload: payload, BudgetMs: 30_000}
 		vote, err := seats.Prepare(ctx, req, grpc.WaitForReady(true))
 		for rpc.ReasonOf(err) == rpc.ReasonNotReady { // it has not reached the leader yet
 			vote, err = seats.Prepare(ctx, req)

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -74,7 +74,7 @@ func TestHandlerErrors(t *testing.T) {
 	}{
 		{"condition", func(context.Context, *Tx, participant.Work) ([]byte, error) { return nil, conditionf("no %s", "way") }, pb.Reason_CONDITION, false},
 		{"own code", func(context.Context, *Tx, participant.Work) ([]byte, error) {
-			return nil, resource.Abort(pb.Reason_EXHAUSTED, "full")
+			return nil, abort.Errorf(pb.Reason_EXHAUSTED, "full")
 		}, pb.Reason_EXHAUSTED, false},
 		{"plain error", func(context.Context, *Tx, participant.Work) ([]byte, error) { return nil, errors.New("broken") }, pb.Reason_FAILED, false},
 		{"transient", func(context.Context, *Tx, participant.Work) ([]byte, error) {

@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -55,7 +56,7 @@ func open(options Options) (*kvStore, error) {
 }
 
 func refusePayload(context.Context, *Tx, participant.Work) ([]byte, error) {
-	return nil, resource.Abort(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its service has not set Options.Work")
+	return nil, abort.Errorf(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its service has not set Options.Work")
 }
 
 // restore takes the locks of a record's prepared branch.

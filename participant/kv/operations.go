@@ -7,7 +7,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/kvop"
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -18,7 +18,7 @@ import (
 func Operations(_ context.Context, tx *Tx, w participant.Work) ([]byte, error) {
 	ops, err := kvop.Parse(w.Payload)
 	if err != nil {
-		return nil, resource.Abort(pb.Reason_INVALID, "%v", err)
+		return nil, abort.Errorf(pb.Reason_INVALID, "%v", err)
 	}
 	// Lock each key up front in its strongest mode, because a later upgrade could conflict.
 	modes := make(map[string]lockMode, len(ops))

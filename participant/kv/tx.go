@@ -13,9 +13,9 @@ import (
 	"github.com/concordat-tx/concordat/internal/kvop"
 	"github.com/concordat-tx/concordat/internal/strictjson"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/journalpb"
 	"github.com/concordat-tx/concordat/participant/internal/store"
-	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -43,7 +43,7 @@ type Work func(ctx context.Context, tx *Tx, w participant.Work) (result []byte, 
 
 // conditionf returns a refusal with the reason CONDITION.
 func conditionf(format string, args ...any) error {
-	return resource.Abort(pb.Reason_CONDITION, format, args...)
+	return abort.Errorf(pb.Reason_CONDITION, format, args...)
 }
 
 // Tx is a branch's view of the store: committed values plus its own changes. It is valid until Work
@@ -94,9 +94,9 @@ func (tx *Tx) cell(key string, m lockMode) *cell {
 		c = &cell{}
 		tx.cells[key] = c
 		if err := kvop.CheckKey("key", key); err != nil {
-			tx.err = resource.Abort(pb.Reason_INVALID, "%v", err)
+			tx.err = abort.Errorf(pb.Reason_INVALID, "%v", err)
 		} else if len(tx.cells) > maxBranchKeys {
-			tx.err = resource.Abort(pb.Reason_INVALID, "the branch touches more than %d keys", maxBranchKeys)
+			tx.err = abort.Errorf(pb.Reason_INVALID, "the branch touches more than %d keys", maxBranchKeys)
 		}
 	}
 	if tx.err == nil && c.mode < m {

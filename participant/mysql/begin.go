@@ -5,11 +5,11 @@ import (
 	"database/sql/driver"
 	"time"
 
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-var errNestedBegin = resource.Abort(pb.Reason_UNSUPPORTED, "the connection is already in a transaction: do not call BeginTx")
+var errNestedBegin = abort.Errorf(pb.Reason_UNSUPPORTED, "the connection is already in a transaction: do not call BeginTx")
 
 // BeginTx is rejected in a branch, with a clearer error than the server gives.
 func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {

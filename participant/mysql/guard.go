@@ -7,7 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -34,7 +34,7 @@ func (g *guard) endWork() error {
 	defer g.mu.Unlock()
 	g.check = nil
 	if g.failed == nil && g.isBusy() {
-		return resource.Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows, or returned while a statement was running")
+		return abort.Errorf(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows, or returned while a statement was running")
 	}
 	return g.failed
 }
@@ -42,7 +42,7 @@ func (g *guard) endWork() error {
 // isBusy reports whether a statement is running, or its rows are open.
 func (g *guard) isBusy() bool { return g.unfinished.Load() > 0 }
 
-var errOpenRows = resource.Abort(pb.Reason_APPLICATION, "a statement began while sql.Rows were open: close them first")
+var errOpenRows = abort.Errorf(pb.Reason_APPLICATION, "a statement began while sql.Rows were open: close them first")
 
 // admit returns an error if a Work may not run query now.
 func (g *guard) admit(query string) error {

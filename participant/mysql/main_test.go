@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
@@ -109,7 +109,7 @@ func count(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, err
 		return nil, err
 	}
 	if refused {
-		return nil, resource.Abort(pb.Reason_CONDITION, "%s is refused", key)
+		return nil, abort.Errorf(pb.Reason_CONDITION, "%s is refused", key)
 	}
 	var n int64
 	if err := conn.QueryRowContext(ctx, "SELECT n FROM counts WHERE k = ?", key).Scan(&n); err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -173,9 +174,9 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	_, aborted := errors.AsType[*resource.Refusal](err)
 	switch {
 	case err == nil && len(result) > fsm.MaxResultBytes:
-		return nil, resource.Abort(pb.Reason_INVALID, "the result has %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes)
+		return nil, abort.Errorf(pb.Reason_INVALID, "the result has %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes)
 	case err != nil && !aborted && errorNumber(err) == 0 && !isTransient(err) && ctx.Err() == nil:
-		return nil, resource.Abort(pb.Reason_FAILED, "%v", err)
+		return nil, abort.Errorf(pb.Reason_FAILED, "%v", err)
 	}
 	return result, err
 }
@@ -192,7 +193,7 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	if n := errorNumber(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
 		s.abandon()
 		if m.isDraining(ctx) {
-			return e, resource.Abort(pb.Reason_CONFLICT, sqlbranch.Draining)
+			return e, abort.Errorf(pb.Reason_CONFLICT, sqlbranch.Draining)
 		}
 		return e, m.unblock(ctx, w.Ref)
 	}
@@ -208,13 +209,13 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 		return e, errAgain // loadState folds the leftover overlay on the retry
 	}
 	if seen.closed {
-		return e, resource.Abort(pb.Reason_UNSUPPORTED, sqlbranch.Closed)
+		return e, abort.Errorf(pb.Reason_UNSUPPORTED, sqlbranch.Closed)
 	}
 	if v := seen.Entry.OnPrepare(w.Ref, seen.floor); v.Step != resource.Execute {
-		return e, resource.Abort(v.Code, "%s", v.Reason)
+		return e, abort.Errorf(v.Code, "%s", v.Reason)
 	}
 	if unsupported != "" {
-		return e, resource.Abort(pb.Reason_UNSUPPORTED, "%s", unsupported)
+		return e, abort.Errorf(pb.Reason_UNSUPPORTED, "%s", unsupported)
 	}
 	return seen.Entry, nil
 }

@@ -11,8 +11,8 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/statements"
-	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -25,7 +25,7 @@ func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte
 	return statements.Run(w.Payload, func(i int, s statements.Statement, results *statements.Results) error {
 		n, err := execute(ctx, conn, i, s, results)
 		if errors.Is(err, errArguments) {
-			return resource.Abort(pb.Reason_INVALID, "statements[%d]: %v", i, err)
+			return abort.Errorf(pb.Reason_INVALID, "statements[%d]: %v", i, err)
 		}
 		return cmp.Or(err, s.CheckRows(i, n))
 	})

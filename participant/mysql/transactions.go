@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -190,7 +191,7 @@ func (m *manager) endLockWait(ctx context.Context, session uint64, limit time.Du
 			if _, err := m.control.ExecContext(within, fmt.Sprintf("KILL QUERY %d", session)); err != nil {
 				return nil
 			}
-			return resource.Abort(pb.Reason_CONFLICT, "a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), mayRetry)
+			return abort.Errorf(pb.Reason_CONFLICT, "a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), mayRetry)
 		}
 		waited = waitsForLock[session]
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/suite"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
@@ -87,7 +88,7 @@ func TestConformanceOfAFunction(t *testing.T) {
 			key, refused := strings.CutPrefix(string(w.Payload), "refuse:")
 			_, err := tx.Exec(ctx, addOneNoResult(key).SQL, key)
 			if err == nil && refused {
-				err = resource.Abort(pb.Reason_CONDITION, "refused")
+				err = abort.Errorf(pb.Reason_CONDITION, "refused")
 			}
 			return nil, err
 		}})

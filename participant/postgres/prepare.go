@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
@@ -190,12 +191,12 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 }
 
 var (
-	errEnded   = resource.Abort(pb.Reason_FAILED, "the branch ended the transaction, which only the coordinator may do")
-	errJournal = resource.Abort(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
-	errIgnored = resource.Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
-	errUndone  = resource.Abort(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
+	errEnded   = abort.Errorf(pb.Reason_FAILED, "the branch ended the transaction, which only the coordinator may do")
+	errJournal = abort.Errorf(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
+	errIgnored = abort.Errorf(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
+	errUndone  = abort.Errorf(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
 
-	errUncounted = resource.Abort(pb.Reason_UNSUPPORTED, "track_counts is off, so the agent cannot tell whether the branch wrote to the journal; "+
+	errUncounted = abort.Errorf(pb.Reason_UNSUPPORTED, "track_counts is off, so the agent cannot tell whether the branch wrote to the journal; "+
 		"as an administrator, run ALTER SYSTEM SET track_counts = on and SELECT pg_reload_conf()")
 )
 
@@ -208,7 +209,7 @@ func (x *execution) check(result []byte) error {
 		return errEnded
 	}
 	if len(result) > fsm.MaxResultBytes {
-		return resource.Abort(pb.Reason_INVALID, "result: at most %d bytes, got %d", fsm.MaxResultBytes, len(result))
+		return abort.Errorf(pb.Reason_INVALID, "result: at most %d bytes, got %d", fsm.MaxResultBytes, len(result))
 	}
 	return nil
 }
@@ -320,7 +321,7 @@ func (x *execution) recoverVote(ctx context.Context, result []byte, cause error)
 	}
 	if isCode(cause, duplicateGID) {
 		// GIDs are unique per server, not per database.
-		cause = resource.Abort(pb.Reason_FAILED, "%v: another database of this server has a prepared branch of the same participant, "+
+		cause = abort.Errorf(pb.Reason_FAILED, "%v: another database of this server has a prepared branch of the same participant, "+
 			"cluster, attempt and id; if one database is a copy of the other, rename one participant", cause)
 	}
 	return x.s.voteOn(ctx, cause)

@@ -13,8 +13,8 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/statements"
-	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -90,7 +90,7 @@ func value(oid uint32, text []byte) (statements.Value, error) {
 		return strconv.AppendBool(nil, string(text) == "t"), nil
 	case pgtype.ByteaOID:
 		if len(text) < 2 || string(text[:2]) != `\x` {
-			return nil, resource.Abort(pb.Reason_FAILED, "bytea_output must be hex")
+			return nil, abort.Errorf(pb.Reason_FAILED, "bytea_output must be hex")
 		}
 		b, err := hex.DecodeString(string(text[2:]))
 		return statements.Bytes(b), err

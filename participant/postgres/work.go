@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -33,9 +34,9 @@ func (x *execution) callWork(ctx context.Context, tx pgx.Tx) ([]byte, error) {
 	case err != nil:
 		return nil, err
 	case conn.IsBusy():
-		return nil, resource.Abort(pb.Reason_FAILED, "the Work function did not close its pgx.Rows or pgx.BatchResults")
+		return nil, abort.Errorf(pb.Reason_FAILED, "the Work function did not close its pgx.Rows or pgx.BatchResults")
 	case failed.client != nil:
-		return nil, resource.Abort(pb.Reason_FAILED, "%v: %v", errIgnored, failed.client)
+		return nil, abort.Errorf(pb.Reason_FAILED, "%v: %v", errIgnored, failed.client)
 	}
 	return result, x.check(result)
 }

@@ -2,7 +2,6 @@ package resource
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -141,12 +140,6 @@ type Refusal struct {
 
 func (r *Refusal) Error() string { return r.Message }
 
-// Abort returns a *Refusal with any reason. It is for resource managers; applications use participant.Refuse
-// and participant.Conflict.
-func Abort(code pb.Reason_Code, format string, args ...any) error {
-	return &Refusal{Code: code, Message: fmt.Sprintf(format, args...)}
-}
-
 // Settlement is the result of Commit and Rollback, usually copied from a SettleVerdict.
 type Settlement struct {
 	// Settled is DONE if the decision is durable, from this call or an earlier one. It is a heuristic if the
@@ -163,17 +156,6 @@ type PreparedBranch struct {
 	Ref
 	Priority Attempt
 	Since    time.Time // when this process prepared or recovered the branch
-}
-
-// Proto converts r to its wire form for the named participant.
-func (r Ref) Proto(participant string) *pb.BranchRef {
-	return &pb.BranchRef{Id: r.ID, Attempt: rpc.AttemptProto(r.Attempt), Participant: participant, Digest: r.Digest[:]}
-}
-
-// RefFrom converts b to a Ref. A digest of the wrong length becomes zero.
-func RefFrom(b *pb.BranchRef) Ref {
-	digest, _ := fsm.DigestFrom(b.GetDigest())
-	return Ref{ID: b.GetId(), Attempt: rpc.AttemptFrom(b.GetAttempt()), Digest: digest}
 }
 
 // Newer returns the newer of two attempts.

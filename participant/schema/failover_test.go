@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -536,7 +537,7 @@ func TestCheckOfARestoredSnapshot(t *testing.T) {
 			b := d.prepare()
 			w := d.submit(a)
 			ref := resource.Ref{ID: b.ID, Attempt: w.Attempt, Digest: fsm.DigestOf([]byte(b.Name))}
-			all = append(all, &pb.CommittedBranch{Branch: ref.Proto("p"), Run: b.Run}, &pb.CommittedBranch{Branch: w.Proto("p")})
+			all = append(all, &pb.CommittedBranch{Branch: branchref.ToProto(ref, "p"), Run: b.Run}, &pb.CommittedBranch{Branch: branchref.ToProto(w.Ref, "p")})
 			return func() {
 				d.wantSettlement(a, commitOf(b), resource.Done)
 				branchtest.MustSettleSoon(d, a.Commit, w, done)
@@ -565,9 +566,9 @@ func TestCheckOfARestoredSnapshot(t *testing.T) {
 		d.wantRefusal("40001", "not admitted")
 
 		// This receipt has the run of a committed branch, but names another branch.
-		forged := resource.RefFrom(all[0].GetBranch())
+		forged := branchref.FromProto(all[0].GetBranch())
 		forged.Digest = fsm.DigestOf([]byte("another name"))
-		all = append(all, &pb.CommittedBranch{Branch: forged.Proto("p"), Run: all[0].GetRun()})
+		all = append(all, &pb.CommittedBranch{Branch: branchref.ToProto(forged, "p"), Run: all[0].GetRun()})
 
 		fence := &pb.Fence{ClusterId: "c1", Generation: 1, Term: 1, Participant: "p", Instance: branchtest.Instance(d, a).GetName(), Epoch: 3}
 		for range 2 { // as a new leader repeats it

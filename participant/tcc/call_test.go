@@ -20,6 +20,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -134,7 +135,7 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 	go func() {
 		r, err := branches.Prepare(context.Background(), &pb.PrepareRequest{
 			Fence:  &pb.Fence{ClusterId: "c1", Generation: 1, Term: 1, Participant: "seats"},
-			Branch: w.Proto("seats"), Payload: w.Payload, BudgetMs: 60000,
+			Branch: branchref.ToProto(w.Ref, "seats"), Payload: w.Payload, BudgetMs: 60000,
 		})
 		if err != nil {
 			t.Error(err)

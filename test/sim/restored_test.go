@@ -140,8 +140,13 @@ func TestPresumedAbort(t *testing.T) {
 
 // timeToPresumedAbort asks the leader about an attempt of the first term that never began, until it answers ABORT.
 func (sim *simulation) timeToPresumedAbort() time.Duration {
-	notInLog := resource.Ref{ID: "never-began", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}}
-	request := &pb.OutcomesRequest{Participant: "p1", Branches: []*pb.BranchRef{notInLog.Proto("p1")}}
+	notInLog := &pb.BranchRef{
+		Id:          "never-began",
+		Attempt:     &pb.Attempt{Generation: 1, Term: 1, Sequence: 1},
+		Participant: "p1",
+		Digest:      make([]byte, fsm.DigestBytes),
+	}
+	request := &pb.OutcomesRequest{Participant: "p1", Branches: []*pb.BranchRef{notInLog}}
 	began := time.Now()
 	sim.mustPoll(time.Minute, "the leader presumes an abort", func() bool {
 		r, err := sim.client.Outcomes(sim.within(time.Second), rpcAddress(sim.leader()), request)

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/internal/limit"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -19,7 +20,7 @@ import (
 func (f *fixture) batch(outcomes ...pb.Outcome) *pb.SettleBatchRequest {
 	req := &pb.SettleBatchRequest{Fence: f.fence()}
 	for i, o := range outcomes {
-		req.Decisions = append(req.Decisions, &pb.BranchDecision{Branch: nth(i + 1).Proto("p"), Outcome: o})
+		req.Decisions = append(req.Decisions, &pb.BranchDecision{Branch: branchref.ToProto(nth(i+1).Ref, "p"), Outcome: o})
 	}
 	return req
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -63,7 +64,7 @@ func (s *Server) ListPrepared(_ context.Context, req *pb.ListPreparedRequest) (*
 func (s *Server) preparedBranches(req *pb.ListPreparedRequest) []*pb.PreparedBranch {
 	var list []*pb.PreparedBranch
 	for _, b := range s.doubt.list(req.GetId(), req.GetAfter()) {
-		list = append(list, &pb.PreparedBranch{Branch: b.ref.Proto(s.cfg.Name), AgeSeconds: time.Since(b.since).Seconds()})
+		list = append(list, &pb.PreparedBranch{Branch: branchref.ToProto(b.ref, s.cfg.Name), AgeSeconds: time.Since(b.since).Seconds()})
 	}
 	for _, b := range s.apps.list() {
 		matchesID := req.GetId() == "" || b.ID == req.GetId()

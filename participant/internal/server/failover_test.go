@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
@@ -145,12 +146,12 @@ func (d *failover) DeleteMarkers(ctx context.Context, branches []receipt.Branch)
 }
 
 func submittedCommit(w resource.Work) *pb.CommittedBranch {
-	return &pb.CommittedBranch{Branch: w.Proto("p")}
+	return &pb.CommittedBranch{Branch: branchref.ToProto(w.Ref, "p")}
 }
 
 func applicationCommit(b receipt.Branch) *pb.CommittedBranch {
 	ref := resource.Ref{ID: b.ID, Attempt: attempt(1), Digest: fsm.DigestOf([]byte(b.Name))}
-	return &pb.CommittedBranch{Branch: ref.Proto("p"), Run: b.Run}
+	return &pb.CommittedBranch{Branch: branchref.ToProto(ref, "p"), Run: b.Run}
 }
 
 func (d *failover) check(branches ...*pb.CommittedBranch) (*pb.CheckCommitsResponse, error) {
@@ -164,7 +165,7 @@ var votesAndAcknowledgements = map[string]func(d *failover) (any, error){
 	"Commit":   func(d *failover) (any, error) { return d.commit(nth(1)) },
 	"Rollback": func(d *failover) (any, error) { return d.rollback(nth(1)) },
 	"SettleBatch": func(d *failover) (any, error) {
-		decisions := []*pb.BranchDecision{{Branch: nth(1).Proto("p"), Outcome: pb.Outcome_COMMIT}}
+		decisions := []*pb.BranchDecision{{Branch: branchref.ToProto(nth(1).Ref, "p"), Outcome: pb.Outcome_COMMIT}}
 		return d.server.SettleBatch(d.Context(), &pb.SettleBatchRequest{Fence: d.fence(), Decisions: decisions})
 	},
 	"SettleApplications": func(d *failover) (any, error) {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
@@ -104,7 +105,7 @@ func (c fakeCluster) Outcomes(ctx context.Context, node string, req *pb.Outcomes
 	}
 	resp := &pb.OutcomesResponse{Leader: !n.follower, Term: 1, Floor: rpc.AttemptProto(attempt(n.floor.Load())), Watermark: n.watermark.Load()}
 	for _, b := range req.GetBranches() {
-		ref := resource.RefFrom(b)
+		ref := branchref.FromProto(b)
 		o := &pb.BranchOutcome{Branch: b, Finished: req.GetFinished() && n.finished != nil && n.finished(ref)}
 		if answer, ok := n.answers.Load(ref); ok {
 			o.Answer = answer.(pb.BranchOutcome_Answer)
@@ -201,7 +202,7 @@ func (f *fixture) fence() *pb.Fence {
 }
 
 func (f *fixture) prepareRequest(w resource.Work) *pb.PrepareRequest {
-	return &pb.PrepareRequest{Fence: f.fence(), Branch: w.Proto("p"), Priority: rpc.AttemptProto(w.Priority), Payload: w.Payload, BudgetMs: 5000}
+	return &pb.PrepareRequest{Fence: f.fence(), Branch: branchref.ToProto(w.Ref, "p"), Priority: rpc.AttemptProto(w.Priority), Payload: w.Payload, BudgetMs: 5000}
 }
 
 func (f *fixture) prepare(w resource.Work) (*pb.PrepareResponse, error) {
@@ -209,11 +210,11 @@ func (f *fixture) prepare(w resource.Work) (*pb.PrepareResponse, error) {
 }
 
 func (f *fixture) commit(w resource.Work) (*pb.SettleResponse, error) {
-	return f.server.Commit(f.Context(), &pb.CommitRequest{Fence: f.fence(), Branch: w.Proto("p")})
+	return f.server.Commit(f.Context(), &pb.CommitRequest{Fence: f.fence(), Branch: branchref.ToProto(w.Ref, "p")})
 }
 
 func (f *fixture) rollback(w resource.Work) (*pb.SettleResponse, error) {
-	return f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: f.fence(), Branch: w.Proto("p")})
+	return f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: f.fence(), Branch: branchref.ToProto(w.Ref, "p")})
 }
 
 // answer sets the leader's answer to inquiries about w.

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -205,7 +206,7 @@ func TestFinishedBelowKeepsOlderGenerations(t *testing.T) {
 			}
 			f.mustSettle(f.commit(w))
 			for n := 1; n <= 1002; n++ {
-				b := nth(n).Proto("p")
+				b := branchref.ToProto(nth(n).Ref, "p")
 				b.Attempt.Generation = 2
 				b.Attempt.Term = 3
 				f.mustSettle(f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: restored, Branch: b}))

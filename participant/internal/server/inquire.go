@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -166,7 +167,7 @@ func (s *Server) queryNodes(ctx context.Context, timeout time.Duration, req *pb.
 	req.ClusterId = s.fence.binding.Load().ClusterID
 	req.Participant = s.cfg.Name
 	for _, r := range refs {
-		req.Branches = append(req.Branches, r.Proto(s.cfg.Name))
+		req.Branches = append(req.Branches, branchref.ToProto(r, s.cfg.Name))
 	}
 	return askAll(ctx, s.cfg.Cluster.Nodes(), timeout, func(ctx context.Context, node string) (*pb.OutcomesResponse, error) {
 		return s.cfg.Cluster.Outcomes(ctx, node, req)
@@ -179,7 +180,7 @@ func (q *inquirer) queryOutcomes(ctx context.Context, refs []resource.Ref, e epo
 	// The caller sees an error as missing answers.
 	_ = q.queryNodes(ctx, inquiryTimeout, &pb.OutcomesRequest{Epoch: e.number}, refs, func(resp *pb.OutcomesResponse) bool {
 		for _, o := range resp.GetOutcomes() {
-			ref := resource.RefFrom(o.GetBranch())
+			ref := branchref.FromProto(o.GetBranch())
 			// A decision is final: another node's WAIT must not replace it.
 			if a := answers[ref]; a != pb.BranchOutcome_COMMIT && a != pb.BranchOutcome_ABORT && o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED {
 				answers[ref] = o.GetAnswer()
@@ -200,7 +201,7 @@ func (s *Server) queryFinished(ctx context.Context, refs []resource.Ref) (floor 
 		floor = rpc.AttemptFrom(resp.GetFloor())
 		s.fence.epoch.requireWatermark(resp.GetWatermark())
 		for _, o := range resp.GetOutcomes() {
-			if ref := resource.RefFrom(o.GetBranch()); requested[ref] && o.GetFinished() && ref.Attempt.Less(floor) {
+			if ref := branchref.FromProto(o.GetBranch()); requested[ref] && o.GetFinished() && ref.Attempt.Less(floor) {
 				drop = append(drop, ref)
 			}
 		}

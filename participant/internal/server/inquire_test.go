@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -148,7 +149,7 @@ func TestOlderGeneration(t *testing.T) {
 		f.wantAlerts("lost_decision", 2, 0)
 		f.wantCause("generation", 2)
 		f.wantKey(1, 0, true)
-		f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: req.Fence, Branch: nth(1).Proto("p")}))
+		f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: req.Fence, Branch: branchref.ToProto(nth(1).Ref, "p")}))
 		f.wantAlerts("lost_decision", 2, 1)
 	})
 }
@@ -181,7 +182,7 @@ func TestSettledBranchRaisesNoAlert(t *testing.T) {
 			f.cfg.Logger = hookedLogger{f.cfg.Logger, sync.OnceFunc(func() {
 				for _, w := range []resource.Work{nth(1), nth(2)} {
 					go func() {
-						f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: last.Fence, Branch: w.Proto("p")}))
+						f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: last.Fence, Branch: branchref.ToProto(w.Ref, "p")}))
 					}()
 				}
 				for !f.Failed() { // the commits wait for a mutex, so synctest.Wait would not return

@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -52,7 +53,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 	if err = cmp.Or(err, s.fence.epoch.check(f)); err != nil {
 		return nil, err
 	}
-	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
+	return &pb.SettleResponse{Branch: branchref.ToProto(ref, s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
 }
 
 // applyDecision applies a leader's decision, whose fence is verified. After a failure, settleLater keeps trying.

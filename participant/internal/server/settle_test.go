@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -160,7 +161,7 @@ func TestCallsOfOneIDAreSerialised(t *testing.T) {
 		synctest.Wait()
 		ctx, cancel := context.WithTimeout(f.Context(), 20*time.Millisecond)
 		defer cancel()
-		f.fails(rpc.ReasonDeadline)(f.server.Commit(ctx, &pb.CommitRequest{Fence: f.fence(), Branch: nth(1).Proto("p")}))
+		f.fails(rpc.ReasonDeadline)(f.server.Commit(ctx, &pb.CommitRequest{Fence: f.fence(), Branch: branchref.ToProto(nth(1).Ref, "p")}))
 		advance(time.Second)
 		f.wantKey(1, 1, false) // committed in the background
 		for range 8 {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -59,7 +60,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	}
 	s.metrics.observeVote(vote, start)
 	resp := &pb.PrepareResponse{
-		Branch: work.Proto(s.cfg.Name), Vote: vote.Kind, Result: vote.Result, Incarnation: s.fence.identity.Incarnation, BlockedBy: vote.BlockedBy,
+		Branch: branchref.ToProto(work.Ref, s.cfg.Name), Vote: vote.Kind, Result: vote.Result, Incarnation: s.fence.identity.Incarnation, BlockedBy: vote.BlockedBy,
 	}
 	if vote.Kind == pb.Vote_VOTE_ABORTED {
 		resp.Reason = &pb.Reason{Code: vote.Code, Participant: s.cfg.Name, Message: fsm.Truncate(vote.Message, fsm.MaxReasonBytes)}

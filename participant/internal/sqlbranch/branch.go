@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -73,7 +74,7 @@ func LockWait(budget time.Duration) time.Duration { return min(MaxLockWait, budg
 
 // RefusePayload is the Work of a store whose application has set none. C is the store's connection type.
 func RefusePayload[C any](context.Context, C, participant.Work) ([]byte, error) {
-	return nil, resource.Abort(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its agent was started without --allow-sql, or its service has not set Options.Work")
+	return nil, abort.Errorf(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its agent was started without --allow-sql, or its service has not set Options.Work")
 }
 
 // Reasons of votes on a server that takes no new branches. A drain lasts for seconds, so its vote is a conflict, which is retried.

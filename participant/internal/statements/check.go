@@ -7,12 +7,12 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/internal/strictjson"
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 func unsupported(field, what, hint string) error {
-	return resource.Abort(pb.Reason_UNSUPPORTED, "%s: %s cannot be part of a branch: %s", field, what, hint)
+	return abort.Errorf(pb.Reason_UNSUPPORTED, "%s: %s cannot be part of a branch: %s", field, what, hint)
 }
 
 const (

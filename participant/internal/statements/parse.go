@@ -10,7 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/strictjson"
-	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -34,7 +34,7 @@ func Parse(text []byte) ([]Statement, error) {
 		Statements []Statement `json:"statements"`
 	}
 	if err := strictjson.Unmarshal("payload", text, fsm.MaxPayloadBytes, &p); err != nil {
-		return nil, resource.Abort(pb.Reason_INVALID, "%v", err)
+		return nil, abort.Errorf(pb.Reason_INVALID, "%v", err)
 	}
 	if n := len(p.Statements); n == 0 || n > MaxStatements {
 		return nil, invalid("statements", fmt.Sprintf("1 to %d statements", MaxStatements), n)
@@ -62,13 +62,13 @@ func (s Statement) validate(path string) error {
 }
 
 func invalid(field, limit string, got any) error {
-	return resource.Abort(pb.Reason_INVALID, "%v", &fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprint(got)})
+	return abort.Errorf(pb.Reason_INVALID, "%v", &fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprint(got)})
 }
 
 // CheckRows returns a *resource.Refusal unless s, the statement with index i, allows n affected or returned rows.
 func (s Statement) CheckRows(i int, n int64) error {
 	if s.Rows != nil && n != *s.Rows {
-		return resource.Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *s.Rows, n)
+		return abort.Errorf(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *s.Rows, n)
 	}
 	return nil
 }

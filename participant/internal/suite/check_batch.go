@@ -3,6 +3,7 @@ package suite
 import (
 	"fmt"
 
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -32,7 +33,7 @@ func (t *checkRun) sendBatch(fence *pb.Fence, decisions ...decision) (acknowledg
 		if d.commit {
 			outcome = pb.Outcome_COMMIT
 		}
-		req.Decisions = append(req.Decisions, &pb.BranchDecision{Branch: d.Proto(t.name), Outcome: outcome})
+		req.Decisions = append(req.Decisions, &pb.BranchDecision{Branch: branchref.ToProto(d.Ref, t.name), Outcome: outcome})
 	}
 	resp, err := t.client.SettleBatch(t.ctx, req)
 	return resp.GetDone(), err

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -162,7 +163,7 @@ var generationChecks = []Check{
 				page, err := t.client.ListPrepared(t.ctx, req)
 				var got []resource.Ref
 				for _, p := range page.GetBranches() {
-					got = append(got, resource.RefFrom(p.GetBranch()))
+					got = append(got, branchref.FromProto(p.GetBranch()))
 				}
 				if err != nil || !slices.Equal(got, want) {
 					t.fail(fmt.Sprintf("ListPrepared with {%v}", req), fmt.Sprint("the branches ", want), "%v, error %v", got, err)

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -88,7 +89,7 @@ func (c *fakeCluster) Outcomes(_ context.Context, _ string, req *pb.OutcomesRequ
 	resp := &pb.OutcomesResponse{Leader: true, Term: term, Floor: rpc.AttemptProto(c.floor)}
 	known := req.GetFinished()
 	for _, b := range req.GetBranches() {
-		ref := resource.RefFrom(b)
+		ref := branchref.FromProto(b)
 		a := c.answers[ref]
 		known = known || a != pb.BranchOutcome_ANSWER_UNSPECIFIED
 		resp.Outcomes = append(resp.Outcomes, &pb.BranchOutcome{Branch: b, Answer: a, Finished: slices.Contains(c.finished, ref)})
@@ -108,7 +109,7 @@ func (c *fakeCluster) record(req *pb.OutcomesRequest) error {
 		return rpc.Errorf(rpc.ReasonInvalidArgument, "%s", why)
 	}
 	for _, b := range req.GetBranches() {
-		c.asked[inquiry{resource.RefFrom(b), req.GetFinished()}]++
+		c.asked[inquiry{branchref.FromProto(b), req.GetFinished()}]++
 	}
 	if !req.GetFinished() {
 		c.largest = max(c.largest, len(req.GetBranches()))

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/internal/branchref"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -133,7 +134,7 @@ func (v vote) aborted(codes ...pb.Reason_Code) bool {
 // vote sends a Prepare for b, modified by changes, without consulting the Model.
 func (t *checkRun) vote(b branch, changes ...func(*pb.PrepareRequest)) vote {
 	req := &pb.PrepareRequest{
-		Fence: t.fence(), Branch: b.Proto(t.name), Priority: rpc.AttemptProto(b.Priority), Payload: b.Payload,
+		Fence: t.fence(), Branch: branchref.ToProto(b.Ref, t.name), Priority: rpc.AttemptProto(b.Priority), Payload: b.Payload,
 		BudgetMs: uint32(callTimeout.Milliseconds()),
 	}
 	for _, change := range changes {
@@ -235,7 +236,7 @@ func (a ack) String() string {
 
 // ack sends a Commit or Rollback without consulting the Model.
 func (t *checkRun) ack(fence *pb.Fence, b branch, commit bool) ack {
-	ref := b.Proto(t.name)
+	ref := branchref.ToProto(b.Ref, t.name)
 	var resp *pb.SettleResponse
 	var err error
 	if commit {
