@@ -133,7 +133,7 @@ func checkRange[T cmp.Ordered](field string, got, lo, hi T) error {
 
 func (c Config) validateIdentity() error {
 	if c.DataDir == "" {
-		return &fsm.FieldError{Field: "data directory", Limit: "required", Got: "nothing"}
+		return &fsm.FieldError{Field: "data directory", Limit: "a path", Got: "nothing"}
 	}
 	if err := fsm.CheckNodeID("id", c.NodeID); err != nil {
 		return err
@@ -160,7 +160,7 @@ func (c Config) validateIdentity() error {
 		addresses[p.Address] = true
 	}
 	if !ids[c.NodeID] {
-		return &fsm.FieldError{Field: "peers", Limit: "must name this node, " + c.NodeID, Got: peerList(c.Peers)}
+		return &fsm.FieldError{Field: "peers", Limit: "a list that includes this node, " + c.NodeID, Got: peerList(c.Peers)}
 	}
 	return nil
 }

@@ -84,7 +84,8 @@ func DigestFrom(b []byte) (Digest, bool) {
 	return Digest(b), true
 }
 
-// FieldError reports a field that violates a limit. Limit and Got are human-readable.
+// FieldError reports a field that violates a limit. Limit and Got are noun phrases, which form a message such as
+// "id: expected 1 to 48 bytes, got 50 bytes".
 type FieldError struct {
 	Field string
 	Limit string
@@ -92,7 +93,7 @@ type FieldError struct {
 }
 
 func (e *FieldError) Error() string {
-	return fmt.Sprintf("%s: %s, got %s", e.Field, e.Limit, e.Got)
+	return fmt.Sprintf("%s: expected %s, got %s", e.Field, e.Limit, e.Got)
 }
 
 // CheckID checks a transaction id: 1 to 48 bytes of [A-Za-z0-9._-], not only dots.

@@ -71,15 +71,15 @@ func (n *Node) monitor(ctx context.Context) {
 		}
 		if overdue := n.overdueJoins(joining); len(overdue) > 0 {
 			add(alertJoin, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
-				"the new node logs the reason as 'still joining'; to give a learner up, run 'concordat cluster remove NODE'")
+				"the new node logs the reason as 'still joining'; to abandon a learner, run 'concordat cluster remove NODE'")
 		}
 		if failing := n.failingAgents(); len(failing) > 0 {
 			add(alertAgent, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
-				"'concordat doctor' and the node's log have the cause; a database stays usable while another node serves it")
+				"'concordat doctor' and the node's log show the cause; a database stays usable while another node serves it")
 		}
 		if impairments := n.replica.Impairments(); len(impairments) > 0 {
 			add(alertImpaired, len(impairments), strings.Join(impairments, "; "),
-				"check the process, the disk and the firewall of the node that is named, and stop no other node until it is healthy")
+				"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy")
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {

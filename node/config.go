@@ -138,7 +138,7 @@ func checkAdvertise(field, given string, listener net.Listener) error {
 	}
 	if listener != nil {
 		if tcp, ok := listener.Addr().(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
-			return &fsm.FieldError{Field: field, Limit: "required if the node listens on every address", Got: "nothing"}
+			return &fsm.FieldError{Field: field, Limit: "an explicit address, because the node listens on every address", Got: "nothing"}
 		}
 	}
 	return nil
@@ -146,7 +146,7 @@ func checkAdvertise(field, given string, listener net.Listener) error {
 
 func between[T int | time.Duration | float64](field string, value, lo, hi T) error {
 	if value < lo || value > hi {
-		return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("must be between %v and %v", lo, hi), Got: fmt.Sprint(value)}
+		return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("a value between %v and %v", lo, hi), Got: fmt.Sprint(value)}
 	}
 	return nil
 }

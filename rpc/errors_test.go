@@ -114,7 +114,7 @@ func TestFromError(t *testing.T) {
 func TestFieldErrorRoundTrip(t *testing.T) {
 	err := overTheWire(t, FieldErrorf("branches", "1 to 64", "%d", 65))
 	e := FromError(err)
-	if e.Field != "branches" || e.Limit != "1 to 64" || e.Message != "branches: 1 to 64, got 65" {
+	if e.Field != "branches" || e.Limit != "1 to 64" || e.Message != "branches: expected 1 to 64, got 65" {
 		t.Errorf("got %+v", e)
 	}
 	for _, d := range status.Convert(err).Details() {

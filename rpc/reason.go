@@ -15,13 +15,14 @@ const ErrorDomain = "concordat"
 
 // The error reasons. The table below gives the properties of each.
 const (
-	// ReasonInvalidArgument: a field is outside its limit; Field and Limit name it.
+	// ReasonInvalidArgument: a field has an invalid value; Field names it, and Limit describes the allowed values.
 	ReasonInvalidArgument ErrorReason = "INVALID_ARGUMENT"
 	// ReasonIDReused: the id belongs to a transaction with different content.
 	ReasonIDReused ErrorReason = "ID_REUSED"
-	// ReasonNotFound: the id or name is unknown. A delayed Submit may still begin it (P10).
+	// ReasonNotFound: the id or name is unknown. A delayed Submit may still start the transaction (P10).
 	ReasonNotFound ErrorReason = "NOT_FOUND"
-	// ReasonExpired: the id is unknown, but it may have run since the request's since, and been forgotten or lost (P10).
+	// ReasonExpired: the id is unknown, but the cluster has expired or lost records that are newer than the request, so
+	// the transaction may already have run (P10).
 	ReasonExpired ErrorReason = "EXPIRED"
 	// ReasonRunRefused: the run was released, an agent gave up waiting for it, or one of its databases has restarted or
 	// failed over since the prepare. Its branches are rolled back, and the id is still free (A3).
@@ -31,7 +32,7 @@ const (
 	ReasonMayHaveCommitted ErrorReason = "MAY_HAVE_COMMITTED"
 	// ReasonNotLeader: retry at the leader; LeaderAddress is set if the leader is known.
 	ReasonNotLeader ErrorReason = "NOT_LEADER"
-	// ReasonNoLeader: the node knows no leader, or cannot reach it.
+	// ReasonNoLeader: the node does not know the leader, or cannot reach it.
 	ReasonNoLeader ErrorReason = "NO_LEADER"
 	// ReasonNotReady: the new leader is still applying the log, or checking it with the participants.
 	ReasonNotReady ErrorReason = "NOT_READY"
@@ -51,11 +52,11 @@ const (
 	ReasonStaleTerm ErrorReason = "STALE_TERM"
 	// ReasonWrongCluster: the message is from another cluster (P14).
 	ReasonWrongCluster ErrorReason = "WRONG_CLUSTER"
-	// ReasonWrongGeneration: the message is from another generation of the cluster (P14).
+	// ReasonWrongGeneration: the message is from another generation of the cluster, such as before a restore (P14).
 	ReasonWrongGeneration ErrorReason = "WRONG_GENERATION"
 	// ReasonWrongParticipant: the message is meant for another participant (P14).
 	ReasonWrongParticipant ErrorReason = "WRONG_PARTICIPANT"
-	// ReasonWrongIncarnation: the participant's data are not the registered data (P14).
+	// ReasonWrongIncarnation: the participant's data has been replaced or restored since it was registered (P14).
 	ReasonWrongIncarnation ErrorReason = "WRONG_INCARNATION"
 	// ReasonBelowFloor: the attempt is below the floor (P8).
 	ReasonBelowFloor ErrorReason = "BELOW_FLOOR"

@@ -111,9 +111,9 @@ func TestCheckFindsErrorsOfTheStart(t *testing.T) {
 	for line, want := range map[string]string{
 		server + "--listen 7001":       "--listen is not a usable host:port",
 		server + "--http-listen :7201": "--http-advertise is required",
-		server + "--advertise a":       "--advertise: host:port",
+		server + "--advertise a":       "--advertise: expected host:port",
 		server + "--credentials none":  "--credentials: ",
-		"tx list --nodes a":            "--nodes: host:port",
+		"tx list --nodes a":            "--nodes: expected host:port",
 	} {
 		run(t, strings.Fields("config check "+line)...).want(t, exitUsage, want)
 	}

@@ -181,7 +181,7 @@ var badUsage = map[string]string{
 	"tx submit --branch a={} -f x":         "--file",
 	"tx submit --branch a={} --wait never": "--wait must be decided or completed",
 	"tx submit -f none.json":               "--file",
-	"tx submit -f odd.json":                "brunches: one of id, branches, .*got an unknown field",
+	"tx submit -f odd.json":                "brunches: expected one of id, branches, .*got an unknown field",
 
 	"tx list --limit many":       "--limit",
 	"tx list --limit 0":          "--limit must be between 1 and 1000, got 0",

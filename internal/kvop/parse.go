@@ -89,14 +89,14 @@ func badField(field, limit, got string) error {
 // check validates o and converts it to an Op. The field path in an error is relative to the operation.
 func (o *operation) check() (Op, error) {
 	if o.Op == nil {
-		return Op{}, badField("op", "required", "nothing")
+		return Op{}, badField("op", "the name of an operation", "nothing")
 	}
 	op := Op{Kind: Kind(slices.Index(kindNames[:], *o.Op)), Values: o.Values, Min: o.Min, Max: o.Max, Equals: o.Equals, Exists: o.Exists}
 	if *o.Op == "" || op.Kind > Check {
 		return Op{}, badField("op", "get, put, delete, append, add or check", strictjson.Clip(fmt.Sprintf("%q", *o.Op)))
 	}
 	if o.Key == nil {
-		return Op{}, badField("key", "required", "nothing")
+		return Op{}, badField("key", "a string", "nothing")
 	}
 	op.Key = *o.Key
 	for _, f := range [...]struct {
@@ -116,14 +116,14 @@ func (o *operation) check() (Op, error) {
 	switch {
 	case err != nil:
 	case op.Kind == Put && o.Value == nil:
-		err = badField("value", "required", "nothing")
+		err = badField("value", "a value", "nothing")
 	case op.Kind == Put:
 		op.Value = *o.Value
 		err = CheckValue("value", op.Value, MaxValueBytes)
 	case op.Kind == Append:
 		op.Values, err = o.appended()
 	case op.Kind == Add && o.Delta == nil:
-		err = badField("delta", "required", "nothing")
+		err = badField("delta", "an integer", "nothing")
 	case op.Kind == Add && o.Min != nil && o.Max != nil && *o.Min > *o.Max:
 		err = badField("min", "at most max", fmt.Sprint(*o.Min))
 	case op.Kind == Add:

@@ -78,7 +78,7 @@ var (
 // CheckRun returns INVALID_ARGUMENT unless run is 8 to 15 letters and digits.
 func CheckRun(field, run string) error {
 	if !runForm.MatchString(run) {
-		return rpc.FieldErrorf(field, "8 to 15 of [A-Za-z0-9]", "%q", fsm.Truncate(run, 32))
+		return rpc.FieldErrorf(field, "8 to 15 characters of [A-Za-z0-9]", "%q", fsm.Truncate(run, 32))
 	}
 	return nil
 }

@@ -56,7 +56,7 @@ func Check(root string, data []byte) error {
 func fieldError(root string, err error) error {
 	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
 		if e.Err == jsontext.ErrDuplicateName {
-			return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "once in an object", Got: "twice"}
+			return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "a unique field name", Got: "a duplicate"}
 		}
 		return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "valid JSON", Got: Clip(fmt.Sprintf("%v (at byte %d)", e.Err, e.ByteOffset))}
 	}

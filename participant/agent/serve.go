@@ -140,7 +140,7 @@ func (s *Service) findCredentials() (err error) {
 		}
 	}
 	if got := s.Credentials.Self().Identity; got != id {
-		return rpc.FieldErrorf("Credentials", "those of "+id.String(), "%s", got)
+		return rpc.FieldErrorf("Credentials", "the credentials of "+id.String(), "%s", got)
 	}
 	if s.Logger != nil {
 		s.Credentials.SetLogger(s.Logger)

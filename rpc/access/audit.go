@@ -46,7 +46,7 @@ func (g *Guard) audit(ctx context.Context, r *row, req any, handler func() error
 	}
 	reason := strings.Join(metadata.ValueFromIncomingContext(ctx, reasonKey), ", ")
 	if f, ok := req.(interface{ GetForce() bool }); ok && f.GetForce() && strings.TrimSpace(reason) == "" {
-		return rpc.FieldErrorf("reason", "required with force", "none")
+		return rpc.FieldErrorf("reason", "an explanation, because force is set", "none")
 	}
 	if len(reason) > fsm.MaxReasonBytes || !utf8.ValidString(reason) {
 		return rpc.FieldErrorf("reason", fmt.Sprintf("at most %d bytes of UTF-8", fsm.MaxReasonBytes), "%d bytes", len(reason))

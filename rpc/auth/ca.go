@@ -119,7 +119,7 @@ func (r Request) Validate() error {
 	for _, host := range r.Hosts {
 		switch {
 		case !r.isServer():
-			return &fsm.FieldError{Field: "hosts", Limit: "only for a node or a participant", Got: r.String()}
+			return &fsm.FieldError{Field: "hosts", Limit: "none, except for a node or a participant", Got: r.String()}
 		case net.ParseIP(host) == nil && !hostName.MatchString(host):
 			return &fsm.FieldError{Field: "hosts", Limit: "DNS names or IP addresses without a port", Got: fmt.Sprintf("%q", host)}
 		}

@@ -59,7 +59,7 @@ func setParameter(m protoreflect.Message, name string, values []string) error {
 	}
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 	if len(values) > 1 && !field.IsList() {
-		return badField(name, "at most once", "twice")
+		return badField(name, "a single value", "several")
 	}
 	for _, text := range values {
 		if !utf8.ValidString(text) {

@@ -313,7 +313,7 @@ func TestNodesChangeTheirLists(t *testing.T) {
 	h.list(n1, h.entry(n1, maria)+h.entry(n1, pg))
 	h.awaitEndpoints(pg, 1, 1)
 	h.commitBothKinds()
-	h.awaitOutput("doctor", `node/n2, database postgres: is not in this node's list, but in that of n1`)
+	h.awaitOutput("doctor", `node/n2, database postgres: is not in this node's list, but is listed by n1`)
 
 	// By a restart.
 	must(t, n2.Stop(cluster.Patience))

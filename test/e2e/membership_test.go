@@ -183,7 +183,7 @@ func TestForcedRemoval(t *testing.T) {
 	remove := []string{"cluster", "remove", "n2", "--nodes", c.Nodes[0].RPC}
 	expectFailure(t, 1, remove, "start or remove n3 first", "--force --reason")
 	_, err := c.Client.RemoveMember(t.Context(), &pb.RemoveMemberRequest{Node: "n2", Force: true})
-	expectAll(t, fmt.Sprint(err), "required with force")
+	expectAll(t, fmt.Sprint(err), "an explanation, because force is set")
 	expectAll(t, outputOf(t, append(remove, "--force", "--reason", "n2 is compromised")...), "no quorum now")
 	_ = n2.Kill() // if n2 has learned of its removal, it may have exited already
 	c.Nodes = slices.Delete(c.Nodes, 1, 2)

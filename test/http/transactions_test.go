@@ -53,7 +53,7 @@ func TestIntegersKeepPrecision(t *testing.T) {
 	// Overflows and floats are rejected with the field and its limit.
 	for _, n := range []string{"9223372036854775808", "1.0", "1e3", "-0.5", "1e400"} {
 		env.submit(0, "", `seats {"op": "put", "key": "n", "value": `+n+`}`).
-			Expect(t, http.StatusOK, `"outcome":"ABORT"`, `"code":"INVALID"`, "ops[0].value: an integer from -9223372036854775808 to 9223372036854775807")
+			Expect(t, http.StatusOK, `"outcome":"ABORT"`, `"code":"INVALID"`, "ops[0].value: expected an integer from -9223372036854775808 to 9223372036854775807")
 	}
 	// 64-bit fields accept numbers and strings at full precision, and are returned as strings.
 	for _, since := range []string{"9223653511831486463", `"9223653511831486463"`} {

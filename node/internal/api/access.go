@@ -128,7 +128,7 @@ func completeGrant(g *pb.Grant) error {
 	case len(g.GetPause()) > 0 && cmp.Or(role, id.Role) != auth.Client && id.Role != auth.Backup:
 		return rpc.FieldErrorf("role", "client or backup, if pause is set", "%s", cmp.Or(role, id.Role))
 	case prefix != "" && g.GetAllIds():
-		return rpc.FieldErrorf("id_prefix", "empty if all_ids is set", "%.64q", prefix)
+		return rpc.FieldErrorf("id_prefix", "no prefix if all_ids is set", "%.64q", prefix)
 	case len(prefix) > maxIDPrefixBytes || fsm.CheckID("id_prefix", prefix+"0") != nil:
 		return rpc.FieldErrorf("id_prefix", fmt.Sprintf("1 to %d bytes of [A-Za-z0-9._-] (set it with --id-prefix; the default is NAME-)", maxIDPrefixBytes), "%.64q", prefix)
 	}

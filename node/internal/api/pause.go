@@ -38,7 +38,7 @@ func (s *Server) Pause(ctx context.Context, req *pb.PauseRequest) (*pb.PauseResp
 // Resume ends a pause, and fails unless that has lasted until now.
 func (s *Server) Resume(ctx context.Context, req *pb.ResumeRequest) (*pb.ResumeResponse, error) {
 	token := req.GetToken()
-	if err := cmp.Or(require(token != "", "token", "that of Pause", "%q", token), checkBytes("token", len(token), maxPauseTokenBytes)); err != nil {
+	if err := cmp.Or(require(token != "", "token", "the token that Pause returned", "%q", token), checkBytes("token", len(token), maxPauseTokenBytes)); err != nil {
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_Resume_FullMethodName, req,

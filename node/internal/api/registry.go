@@ -83,7 +83,7 @@ func (s *Server) ListLostCommits(ctx context.Context, req *pb.ListLostCommitsReq
 	}
 	after, err := fsm.ParsePosition(cmp.Or(req.GetAfter(), "0"))
 	if err != nil {
-		return nil, rpc.FieldErrorf("after", "the next of the previous page", "%.100q", req.GetAfter())
+		return nil, rpc.FieldErrorf("after", `the "next" value of the previous page`, "%.100q", req.GetAfter())
 	}
 	return atLeader(ctx, s, pb.Cluster_ListLostCommits_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListLostCommitsResponse, error) {
 		return l.Databases.ListLostCommits(ctx, req.GetParticipant(), after)
@@ -103,7 +103,7 @@ func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceReque
 
 // AcknowledgeLostCommits empties the list of a database's losses.
 func (s *Server) AcknowledgeLostCommits(ctx context.Context, req *pb.AcknowledgeLostCommitsRequest) (*pb.ParticipantInfo, error) {
-	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), require(req.GetEpoch() > 0, "epoch", "that of ListLostCommits", "%d", req.GetEpoch())); err != nil {
+	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), require(req.GetEpoch() > 0, "epoch", "the epoch that ListLostCommits returned", "%d", req.GetEpoch())); err != nil {
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_AcknowledgeLostCommits_FullMethodName, req,

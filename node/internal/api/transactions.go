@@ -275,7 +275,7 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
 	}
 	if run := req.GetRun(); run != "" && (req.GetDecision() != pb.Outcome_COMMIT || receipt.CheckRun("run", run) != nil) {
-		return nil, rpc.FieldErrorf("run", "8 to 15 of [A-Za-z0-9], and only with the decision COMMIT", "%.32q", run)
+		return nil, rpc.FieldErrorf("run", "8 to 15 characters of [A-Za-z0-9], and only with the decision COMMIT", "%.32q", run)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
 		return s.leaderResponse(l.Operator.Resolve(ctx, req))

@@ -50,7 +50,7 @@ func (s *Server) Watch(req *pb.WatchRequest, out grpc.ServerStreamingServer[pb.W
 		return err
 	}
 	if req.GetResume() != "" && req.GetExisting() {
-		return rpc.FieldErrorf("existing", "not together with resume", "both")
+		return rpc.FieldErrorf("existing", "either existing or resume", "both")
 	}
 	caller := access.CallerOf(out.Context()).String()
 	if err := s.watchers.Take(caller, 1); err != nil {

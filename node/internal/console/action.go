@@ -20,7 +20,7 @@ func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 		return nil, err
 	}
 	if strings.TrimSpace(a.Reason) == "" {
-		return nil, rpc.FieldErrorf("reason", "required", "none")
+		return nil, rpc.FieldErrorf("reason", "an explanation for the audit log", "none")
 	}
 	ctx = access.WithReason(ctx, a.Reason)
 	switch a.Action {

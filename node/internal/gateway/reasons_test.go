@@ -20,7 +20,7 @@ import (
 
 const (
 	retrySameID = "Repeat the request with the same id."
-	retryAtNode = "Repeat the request with the same id, at another node."
+	retryAtNode = "Repeat the request with the same id on another node."
 	// leaderOnly marks what only the leader gets, from a participant. The page leaves it out.
 	leaderOnly = "-"
 )
@@ -35,19 +35,19 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonDiskReserve:            "[Free disk space](../operate/runbook.md#disk_reserve), then repeat the request.",
 	rpc.ReasonExpired:                "If the id was sent before, check the participants' data before you run the work again. For a watch, list the transactions and start a new one.",
 	rpc.ReasonIDReused:               "Use a new id for new work. To repeat a request, send [the same content](../guides/http.md#retrying-a-request).",
-	rpc.ReasonInternal:               "Get the transaction by its id before you run the work again, and [report the bug](../CONTRIBUTING.md).",
+	rpc.ReasonInternal:               "Look up the transaction by its id before you run the work again, and [report the bug](../CONTRIBUTING.md).",
 	rpc.ReasonInvalidArgument:        "Correct the request; see the [limits](limits.md).",
-	rpc.ReasonLocked:                 "Read again. If it lasts, run `concordat tx explain` for that transaction.",
-	rpc.ReasonMayHaveCommitted:       "Ask an operator to run `concordat tx explain ID`; see [what clients are told](../operate/backup.md#effects-on-clients).",
-	rpc.ReasonNoLeader:               retryAtNode + " If it lasts, see the [runbook](../operate/runbook.md#no_leader).",
+	rpc.ReasonLocked:                 "Read again. If the error persists, run `concordat tx explain` for that transaction.",
+	rpc.ReasonMayHaveCommitted:       "Ask an operator to run `concordat tx explain ID`; see [the effects on clients](../operate/backup.md#effects-on-clients).",
+	rpc.ReasonNoLeader:               retryAtNode + " If the error persists, see the [runbook](../operate/runbook.md#no_leader).",
 	rpc.ReasonNotDecided:             "Wait for the decision, or run `concordat tx abort ID`.",
 	rpc.ReasonNotFound:               "Check the id. To be sure that it never begins, [abort it](../guides/http.md#submit-get-list-abort).",
 	rpc.ReasonNotLeader:              retryAtNode,
 	rpc.ReasonNotReady:               retrySameID,
 	rpc.ReasonOtherHeld:              leaderOnly,
-	rpc.ReasonOutcomeUnknown:         "Repeat the request, or get the transaction. If you sent no id, use the one in `txn`.",
-	rpc.ReasonOverloaded:             "Wait, then repeat the request. If it lasts, see the [runbook](../operate/runbook.md#rejecting).",
-	rpc.ReasonParticipantDraining:    "Send no more work to this participant.",
+	rpc.ReasonOutcomeUnknown:         "Repeat the request, or look up the transaction. If you sent no id, use the one in `txn`.",
+	rpc.ReasonOverloaded:             "Wait, then repeat the request. If the error persists, see the [runbook](../operate/runbook.md#rejecting).",
+	rpc.ReasonParticipantDraining:    "Stop sending work to this participant.",
 	rpc.ReasonParticipantUnavailable: "See `concordat participants list` and `concordat alerts list`. Repeat the request once the cause is gone.",
 	rpc.ReasonParticipantUnknown:     "Check the name. Start the participant, or register it with `concordat participants add`.",
 	rpc.ReasonPermissionDenied:       "Ask an operator for the [role or grant](../operate/security.md#roles).",
@@ -56,10 +56,10 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonStaleTerm:              leaderOnly,
 	rpc.ReasonUnauthenticated:        "Send valid [credentials](../operate/security.md#rejected-certificates); the message says what is wrong.",
 	rpc.ReasonUnimplemented:          "Compare the releases of client and server, and [upgrade](../operate/upgrade.md) the older one.",
-	rpc.ReasonUnreachable:            retryAtNode + " If it lasts, check the addresses.",
+	rpc.ReasonUnreachable:            retryAtNode + " If the error persists, check the addresses.",
 	rpc.ReasonWrongCluster:           "Correct the addresses of the nodes or of the participant.",
-	rpc.ReasonWrongGeneration:        "The cluster was restored or has lost history. If an earlier try got no answer, the outcome is unknown; see [what clients are told](../operate/backup.md#effects-on-clients).",
-	rpc.ReasonWrongIncarnation:       "Start the participant with its own data, or [accept the restored ones](../operate/backup.md#restoring-a-store-or-an-http-agent).",
+	rpc.ReasonWrongGeneration:        "The cluster was restored or has lost history. If an earlier request received no response, the outcome is unknown; see [the effects on clients](../operate/backup.md#effects-on-clients).",
+	rpc.ReasonWrongIncarnation:       "Start the participant with its own data, or [accept the restored data](../operate/backup.md#restoring-a-store-or-an-http-agent).",
 	rpc.ReasonWrongParticipant:       "[Register the current addresses](../operate/runbook.md#stale_endpoint) of the participant.",
 }
 
@@ -69,24 +69,27 @@ const generatedFrom = "<!-- the rest is generated by: go test ./node/internal/ga
 const errorsIntroduction = `
 ## Cluster errors
 
-A call of the cluster's HTTP or gRPC API that fails has a stable *reason*. Over HTTP it is ` + "`details.reason`" + ` in the body; over gRPC it is in a ` + "`google.rpc.ErrorInfo`" + `.
-An abort is not an error: it is a response with [a code of its own](participant-protocol.md#reason).
-The libraries resend and retry for you, and put the reason into their own error when they give up.
+This section is for applications that call the cluster's HTTP or gRPC API directly. The libraries resend and retry for you, and include the reason in their own error when they give up.
 
-Over HTTP, an error also names the caller's next *action* in ` + "`details.action`" + `. The reasons below are grouped by the action after a *Submit*, the request that commits a transaction.
+Every failed API call returns a stable *reason*: in ` + "`details.reason`" + ` of the HTTP body, or in a ` + "`google.rpc.ErrorInfo`" + ` over gRPC.
+An aborted transaction is not an API error. It is a successful response that carries [an abort code](participant-protocol.md#reason).
 
-*Rejected* is ` + "`details.rejected`" + `: the request has had no effect. An earlier request that got no answer may still have committed.
-A proxy may have sent the request twice, and the other copy may succeed. So a node does not set this field while it has no leader, or when an interactive transaction meets a temporary condition such as overload.
+HTTP errors have two more fields:
 
-A few errors have a different HTTP status from the usual one below.
+- ` + "`details.action`" + ` tells the caller what to do next. The tables below are grouped by the action that follows a failed *Submit*, the request that commits a transaction.
+- ` + "`details.rejected`" + ` is true if this request certainly had no effect. It says nothing about an earlier request whose response was lost, which may still have committed.
+
+A proxy can deliver a request twice, and one copy may succeed although the other failed. A node therefore does not report a request as rejected while there is no leader. The same applies when an interactive transaction meets a temporary condition such as overload, which the tables show as "unless interactive".
+
+The tables give the usual HTTP status of each reason. A few errors use a more specific status.
 `
 
 var errorSections = []struct {
 	action action
 	text   string
 }{
-	{resend, "Pause, and send the same request again. Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request); without one, an unknown outcome has the action `FAIL`."},
-	{retry, "The request will never succeed. Run the transaction again, with a new `since`, but only if all its Submits were rejected or a Release has said `ABORT`. Otherwise its outcome is unknown.\n" +
+	{resend, "Wait briefly, and send the same request again. Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request); without one, an unknown outcome has the action `FAIL`."},
+	{retry, "Resending this request will never succeed. You can run the transaction again from the start, with a new [`since`](../guides/http.md#id-retention), if you know that it did not commit: either every Submit was rejected, or a *Release* (the request that abandons a run) returned `ABORT`. Otherwise, its outcome is unknown.\n" +
 		"After any call other than Submit, the action is `FAIL`."},
 	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [checks the id](../design/libraries/caller.md#l10-idempotency-keys)."},
 }

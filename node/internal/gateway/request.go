@@ -240,7 +240,7 @@ func timeoutOf(h http.Header) (time.Duration, error) {
 	case len(own) > 0 && len(grpc) > 0:
 		return 0, rpc.FieldErrorf(timeoutHeader, "either this or "+grpcTimeoutHeader, "both")
 	case len(own)+len(grpc) > 1:
-		return 0, rpc.FieldErrorf(timeoutHeader, "at most once", "it twice")
+		return 0, rpc.FieldErrorf(timeoutHeader, "a single value", "several")
 	case len(own) == 1:
 		if d, err := time.ParseDuration(own[0]); err == nil && d >= minTimeout && d <= maxTimeout {
 			return d, nil

@@ -35,10 +35,10 @@ const (
 
 // alertTexts describe each kind and its remedy. The summary follows the participant's name.
 var alertTexts = map[string]struct{ summary, action string }{
-	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach, and no alert lost_commits for it"},
+	alertInDoubt:     {" has prepared branches that are still waiting for a decision", "check that the cluster has a leader that this participant can reach, and no alert lost_commits for it"},
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
 	alertBlocked:     {" is blocked by a statement that waits for a prepared branch", "cancel the statement as the database's administrator, and repeat it when the branch is settled; do not settle the branch by hand"},
-	alertUnsupported: {" refuses new branches, because its database server is unsupported", "correct the server as 'concordat doctor' advises; transactions then resume without a command, and prepared branches are settled meanwhile"},
+	alertUnsupported: {" refuses new branches, because its database server is unsupported", "correct the server as 'concordat doctor' advises; transactions then resume automatically, and prepared branches are still settled in the meantime"},
 	alertLost:        {" has prepared branches whose decision the cluster does not know", settleByHand},
 	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster status' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},

@@ -113,11 +113,11 @@ func (s *Server) parseRef(f *pb.Fence, b *pb.BranchRef) (resource.Ref, error) {
 	attempt := rpc.AttemptFrom(b.GetAttempt())
 	switch {
 	case attempt.Term == 0 || attempt.Sequence == 0:
-		return resource.Ref{}, rpc.FieldErrorf("branch.attempt", "term and sequence from 1", "%s", attempt)
+		return resource.Ref{}, rpc.FieldErrorf("branch.attempt", "a term and a sequence of at least 1", "%s", attempt)
 	case attempt.Generation > f.GetGeneration(),
 		attempt.Generation == f.GetGeneration() && attempt.Term > f.GetTerm():
 		return resource.Ref{}, rpc.FieldErrorf("branch.attempt",
-			fmt.Sprintf("not newer than the message's term %d.%d", f.GetGeneration(), f.GetTerm()), "%s", attempt)
+			fmt.Sprintf("an attempt not newer than the message's term %d.%d", f.GetGeneration(), f.GetTerm()), "%s", attempt)
 	}
 	digest, ok := fsm.DigestFrom(b.GetDigest())
 	if !ok {

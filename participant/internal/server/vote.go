@@ -86,7 +86,7 @@ func (s *Server) parseWork(req *pb.PrepareRequest) (resource.Work, error) {
 	case priority.IsZero():
 		priority = ref.Attempt
 	case ref.Attempt.Less(priority):
-		return resource.Work{}, rpc.FieldErrorf("priority", "not newer than the attempt "+ref.Attempt.String(), "%s", priority)
+		return resource.Work{}, rpc.FieldErrorf("priority", "an attempt not newer than the attempt "+ref.Attempt.String(), "%s", priority)
 	}
 	return resource.Work{Ref: ref, Priority: priority, Payload: payload}, nil
 }

@@ -40,7 +40,7 @@ type result struct {
 	Rows      [][]Value `json:"rows"`
 }
 
-var tooLarge = fmt.Sprintf("at most %d bytes, select fewer rows or columns", fsm.MaxResultBytes)
+var tooLarge = fmt.Sprintf("at most %d bytes (select fewer rows or columns)", fsm.MaxResultBytes)
 
 // Open starts the result set of the statement with the given index.
 func (r *Results) Open(statement int, columns []string) {

@@ -22,7 +22,7 @@ const spanFlushTimeout = 2 * time.Second
 // CheckOTLP returns an error unless endpoint is valid for ExportSpans.
 func CheckOTLP(endpoint string) error {
 	if u, err := url.Parse(endpoint); endpoint != "" && (err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https") {
-		return rpc.FieldErrorf("--otlp-endpoint", "must be a URL such as http://localhost:4318", "something else") // it may contain a password
+		return rpc.FieldErrorf("--otlp-endpoint", "a URL such as http://localhost:4318", "something else") // it may contain a password
 	}
 	return nil
 }

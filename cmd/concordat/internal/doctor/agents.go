@@ -67,7 +67,7 @@ func compareAgents(name string, nodes []string, agents map[string]*pb.AgentStatu
 		switch {
 		case a == nil:
 			others := strings.Join(slices.Sorted(maps.Keys(agents)), ", ")
-			list = append(list, Finding{about, Advice, subject, "is not in this node's list, but in that of " + others, sameFile})
+			list = append(list, Finding{about, Advice, subject, "is not in this node's list, but is listed by " + others, sameFile})
 			continue
 		case a.GetProblem() != "":
 			list = append(list, Finding{about, problemLevel, subject, a.GetProblem(), "fix the cause; the node keeps trying, and needs a reload only if you change its --databases-file"})
@@ -85,7 +85,7 @@ func compareAgents(name string, nodes []string, agents map[string]*pb.AgentStatu
 		list = append(list, Finding{"participant/" + name, Advice, "settings", "differ between the nodes: " + settings.String(), sameFile})
 	}
 	if len(data) > 1 {
-		list = append(list, Finding{"participant/" + name, Broken, "DSN", "leads the nodes to different databases: " + data.String(), sameFile})
+		list = append(list, Finding{"participant/" + name, Broken, "DSN", "points to different databases on different nodes: " + data.String(), sameFile})
 	}
 	return list
 }

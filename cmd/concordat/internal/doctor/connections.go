@@ -68,7 +68,7 @@ func compareConnections(uses []connectionUse) Finding {
 
 	if need := peak + int(limits.GetReserved()); need > int(limits.GetMaxConnections()) {
 		f.Level = Advice
-		f.Fix = fmt.Sprintf("so that they cannot lock out the applications, raise max_connections to %d plus what those need, "+
+		f.Fix = fmt.Sprintf("to keep the agents from locking out the applications, raise max_connections to %d plus the applications' connections, "+
 			"or lower max-connections for these databases, in --databases-file or in the flags of a separate agent", need)
 	}
 	return f

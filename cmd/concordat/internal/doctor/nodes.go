@@ -24,7 +24,7 @@ func examineNodes(sum *clusterstatus.Status) (list []Finding) {
 	for _, n := range sum.Best.GetNodes() {
 		if !n.GetVoter() {
 			list = append(list, Finding{"node/" + n.GetId(), Advice, "learner", "has not caught up, and does not vote",
-				"if this lasts, read its log and check that the leader can reach " + n.GetRaftAddress() + ", or run: concordat cluster remove " + n.GetId()})
+				"if this persists, read its log and check that the leader can reach " + n.GetRaftAddress() + ", or run: concordat cluster remove " + n.GetId()})
 		}
 	}
 	for _, n := range sum.Nodes {
@@ -60,7 +60,7 @@ func examineNodes(sum *clusterstatus.Status) (list []Finding) {
 			case "impaired": // the leader also reports other nodes
 				_, summary, _ := strings.Cut(alert, ": ")
 				list = append(list, Finding{"cluster", Broken, "impaired", cmp.Or(summary, alert),
-					"check the process, the disk and the firewall of the node that is named, and stop no other node until it is healthy"})
+					"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy"})
 			case "split", "outage": // no other check shows these
 				list = append(list, Finding{about, Broken, "alert", alert, "concordat alerts list"})
 			default:

@@ -53,7 +53,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	answers := func(e *pb.EndpointState) bool { return e.GetProblem() == "" }
 	awaitsAdmission := registry.NotAdmitted(p) && slices.ContainsFunc(p.GetEndpointStates(), answers)
 	if awaitsAdmission && examineLosses(p) == nil {
-		list = append(list, Finding{about, Broken, "admission", "the cluster has not admitted a server of its database yet", "that usually takes a second; if it lasts, run: concordat alerts list"})
+		list = append(list, Finding{about, Broken, "admission", "the cluster has not admitted a server of its database yet", "that usually takes a second; if it persists, run: concordat alerts list"})
 	}
 	if err == nil && !p.GetReachable() && !awaitsAdmission {
 		err = errors.New("does not answer at " + registry.EndpointsText(p))
@@ -63,7 +63,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	if err != nil && slices.ContainsFunc(p.GetEndpoints(), inNode) {
 		return append(list, Finding{about, Broken, "reachable", "no node serves it: " + registry.EndpointsText(p),
-			"see the findings about the nodes; if you have taken it off their lists, run: concordat participants remove " + p.GetName()})
+			"see the findings about the nodes; if you removed it from their --databases-file, run: concordat participants remove " + p.GetName()})
 	}
 	if err != nil {
 		return append(list, Finding{about, Broken, "reachable", err.Error(), "start it, or register its new address: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})

@@ -81,7 +81,7 @@ func ambiguityAlert(participant, problem string, s survey, inUse *sighting) *pb.
 // would be harmful, because the only instance to choose from may be a copy of a primary that works.
 func copyAlert(participant string, d *fsm.Disagreement, s survey) *pb.Alert {
 	return alert.New(alert.AmbiguousPrimary, participant,
-		fmt.Sprintf("participant %s: its agents have earlier reached different servers, and the only one that they reach now may be a copy (%s); it takes no new branches", participant, s),
+		fmt.Sprintf("participant %s: its agents previously reached different servers, and the only one that they reach now may be a copy (%s); it takes no new branches", participant, s),
 		fmt.Sprintf("bring back the server that was in use and an agent that reaches it (these did: %s), or correct the addresses of the other agents; "+
 			"only if the listed server has replaced it as the primary, run 'concordat participants accept-instance %s --instance INSTANCE'",
 			fsm.Truncate(strings.Join(d.Witnesses, ", "), maxListBytes), participant))

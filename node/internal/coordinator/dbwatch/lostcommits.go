@@ -118,13 +118,13 @@ func (s survey) named(participant, instance string, d *fsm.Database) (*sighting,
 	case s.sightings[instance] != nil:
 		return s.sightings[instance], nil
 	case instance != "":
-		return nil, rpc.FieldErrorf("instance", "one that an agent reaches ("+s.String()+")", "%q", instance)
+		return nil, rpc.FieldErrorf("instance", "a server that an agent can reach ("+s.String()+")", "%q", instance)
 	case len(all) == 1:
 		return all[0], nil
 	case !d.Admitted() && s.sightings[d.Instance] != nil:
 		return s.sightings[d.Instance], nil
 	}
-	return nil, rpc.FieldErrorf("instance", "required, because several servers are writable ("+s.String()+")", "none")
+	return nil, rpc.FieldErrorf("instance", "an explicit choice, because several servers are writable ("+s.String()+")", "none")
 }
 
 // AcknowledgeLostCommits empties the list of a database's losses, up to an epoch.
