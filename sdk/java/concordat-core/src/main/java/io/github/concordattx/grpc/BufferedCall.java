@@ -61,6 +61,8 @@ final class BufferedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServ
         }
 
         IncomingRequest.Reply reply = incoming.finish(Wire.toHttp(status));
+
+        // A reply with text is an error from the library, which replaces the handler's response.
         if (reply.text() != null) {
             ServiceInterceptor.close(delegate(), reply);
             return;

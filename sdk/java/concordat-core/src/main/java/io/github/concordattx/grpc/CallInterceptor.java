@@ -81,7 +81,12 @@ final class CallInterceptor implements ClientInterceptor {
         // This field and those below it are guarded by {@code this}.
         private Listener<R> listener;
         private GrpcTransport.Outcome<R> outcome;
+        /**
+         * Whether {@link #halfClose} has started sending. From then on, that method sets the outcome, even after a
+         * cancellation.
+         */
         private boolean isSending;
+        /** Whether the listener has requested a message. gRPC's flow control forbids delivering one earlier. */
         private boolean wantsMessage;
         private boolean delivered;
 
@@ -150,6 +155,9 @@ final class CallInterceptor implements ClientInterceptor {
             deliver();
         }
 
+        /**
+         * Passes the response to the listener exactly once, as soon as it has arrived and the listener is ready for it.
+         */
         private void deliver() {
             Listener<R> receiver;
             GrpcTransport.Outcome<R> result;

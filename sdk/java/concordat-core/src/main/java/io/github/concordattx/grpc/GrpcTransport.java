@@ -39,6 +39,9 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     /** Inherits the deadline and cancellation of the calling handler, if any. */
     private final Context.CancellableContext context = Context.current().withCancellation();
 
+    /**
+     * The application's binary metadata. The library handles only text headers, so this is added to each request here.
+     */
     private final Metadata binaryHeaders = new Metadata();
     private Q request;
 
@@ -48,6 +51,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         this.options = options;
     }
 
+    /** Hands the call to the library, which signs it and invokes {@link #send(Message)} for each request. */
     Outcome<R> send(OutgoingCall call, Metadata headers, Q message) throws IOException {
         request = message;
         binaryHeaders.merge(headers);
@@ -74,6 +78,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         message.headers().forEach((name, values) -> values.forEach(value -> headers.put(Wire.key(name), value)));
 
         Deadline ofRun = Deadline.after(message.timeout().toMillis(), TimeUnit.MILLISECONDS);
+
+        // The only message without a body is the library's request to prepare or roll back the hold.
         Outcome<R> outcome = message.hasBody() ? call(headers, ofRun) : endHold(headers, ofRun);
         return new Response<>(
                 outcome,
@@ -97,6 +103,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
      * may already have fired.
      */
     private Outcome<R> endHold(Metadata headers, Deadline ofRun) throws IOException {
+        // Name the method that began the hold, so that a gateway can route this request to the same service.
         headers.discardAll(Wire.FIRST_METHOD);
         headers.put(Wire.FIRST_METHOD, Wire.path(method));
 

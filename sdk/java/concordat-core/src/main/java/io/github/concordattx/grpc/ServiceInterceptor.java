@@ -25,6 +25,7 @@ final class ServiceInterceptor implements ServerInterceptor {
         this.routes = routes;
     }
 
+    /** Defines the gRPC method that callers invoke at the end of a run, to prepare or roll back their hold. */
     static ServerServiceDefinition holdsService(Service service) {
         return ServerServiceDefinition.builder(Wire.END_OF_HOLD.getServiceName())
                 .addMethod(Wire.END_OF_HOLD, (call, headers) -> endHold(service, call, headers))
@@ -54,6 +55,10 @@ final class ServiceInterceptor implements ServerInterceptor {
         return new InTransaction<>(route, call, headers, next);
     }
 
+    /**
+     * Serves that method. {@link Service#endHold} delivers every response, including a success, by throwing
+     * {@code Answered}. It returns normally only if the header does not ask to end a hold.
+     */
     private static <Q> ServerCall.Listener<Q> endHold(
             Service service, ServerCall<Q, Wire.Empty> call, Metadata headers) {
         call.request(1);
@@ -88,6 +93,7 @@ final class ServiceInterceptor implements ServerInterceptor {
             Route route, ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
         headers.discardAll(Wire.TRANSACTION);
         try {
+            // Joining with empty headers only checks whether the route requires a transaction.
             service.join(route, "POST", Wire.path(call.getMethodDescriptor()), name -> List.of());
         } catch (Service.Answered required) {
             close(call, required.reply());
@@ -96,7 +102,10 @@ final class ServiceInterceptor implements ServerInterceptor {
         return new OutsideWork<>(Concordat.callOutside(() -> next.startCall(call, headers)));
     }
 
-    /** Runs every listener event as outside work, so that a strict data source accepts its statements. */
+    /**
+     * Runs every listener event as outside work. A data source in strict mode would otherwise reject the handler's
+     * statements, because they belong to no transaction.
+     */
     private static final class OutsideWork<Q> extends ServerCall.Listener<Q> {
         private final ServerCall.Listener<Q> handler;
 
@@ -178,6 +187,7 @@ final class ServiceInterceptor implements ServerInterceptor {
                 buffered.close(Status.UNKNOWN.withDescription("Application error processing RPC"), new Metadata());
                 throw e;
             } finally {
+                // Prepare, hold or roll back the work, and only then send the buffered response with its receipts.
                 buffered.release(incoming);
             }
         }

@@ -32,6 +32,7 @@ import javax.net.ssl.SSLParameters;
 public final class ConcordatHttpClient extends HttpClient {
     private final HttpClient client;
     private final SpareClients<HttpClient> spares = new SpareClients<>(this::copy);
+    /** A copy of the client with redirects disabled, or null until one is needed. */
     private HttpClient twin;
 
     public ConcordatHttpClient(HttpClient client) {
@@ -90,6 +91,10 @@ public final class ConcordatHttpClient extends HttpClient {
         return result;
     }
 
+    /**
+     * Removes any transaction header that the application copied into a request outside a run. With that header, the
+     * service would prepare work that is never committed.
+     */
     private static HttpRequest outside(HttpRequest request) {
         return request.headers().firstValue(OutgoingCall.TRANSACTION).isEmpty()
                 ? request
@@ -106,6 +111,12 @@ public final class ConcordatHttpClient extends HttpClient {
                 new HttpClientTransport<>(this, request, head -> new WatchedSubscriber<>(body.apply(head), call)));
     }
 
+    /**
+     * Returns a client that does not follow redirects.
+     *
+     * @param newConnection whether to avoid the pooled connections, because they keep reaching the wrong replica. The
+     *     JDK offers no way to do that except using another client
+     */
     synchronized HttpClient withoutRedirects(boolean newConnection) {
         // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.
         boolean canCopy = client.getClass().getModule().equals(HttpClient.class.getModule());

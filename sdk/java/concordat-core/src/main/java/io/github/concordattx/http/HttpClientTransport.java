@@ -55,7 +55,8 @@ final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
 
     @Override
     public Response<HttpResponse<T>> send(Message message) throws IOException {
-        // The application's body handler may write a file or expect JSON, so it must not see internal responses.
+        // The library consumes some responses itself, such as redirects and refusals. The application's body handler
+        // may write a file or expect JSON, so read those bodies as text instead, for use in error messages.
         AtomicReference<String> text = new AtomicReference<>("");
         BodyHandler<T> choice = head -> message.isInternal().test(head.statusCode(), head.headers()::allValues)
                 ? BodySubscribers.mapping(BodySubscribers.ofString(StandardCharsets.UTF_8), read -> {

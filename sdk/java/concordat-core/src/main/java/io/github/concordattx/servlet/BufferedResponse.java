@@ -41,6 +41,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         this.incoming = incoming;
     }
 
+    /** Sends a plain-text response that the library generated in place of the handler's. */
     static void sendReply(HttpServletResponse response, IncomingRequest.Reply reply) throws IOException {
         if (reply.receipts() != null) {
             setReceipts(response, reply);
@@ -59,6 +60,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         response.setHeader("Cache-Control", "no-store");
     }
 
+    /** Keeps flushes from finishing the request. A framework may flush the response and then still use the database. */
     void ignoreFlushes() {
         ignoresFlushes = true;
     }
@@ -87,6 +89,10 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         return replaced;
     }
 
+    /**
+     * Prepares, holds or rolls back the work. A status of 0 means that the handler threw without responding. If the
+     * handler reported success but its work cannot commit, the library's error replaces the response.
+     */
     private void finish(int status) throws IOException {
         reply = incoming.finish(status);
         replaced = reply.text() != null;
@@ -120,6 +126,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         }
     }
 
+    /** Runs {@code buffer} while the data still fits. Otherwise, this finishes the request and runs {@code output}. */
     private void write(int length, Action<IOException> buffer, Action<IOException> output) throws IOException {
         if (reply == null && (long) bytes.size() + chars.size() + length <= LIMIT) {
             buffer.run();

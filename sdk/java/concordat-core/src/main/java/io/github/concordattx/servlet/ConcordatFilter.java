@@ -89,8 +89,9 @@ public final class ConcordatFilter implements Filter {
 
     private static void answer(HttpServletRequest request, HttpServletResponse response, IncomingRequest.Reply reply)
             throws IOException {
-        // Drain the body. A large unread body makes the container reset the connection, and the sender would never see
-        // that it should resend.
+        // These statuses ask the sender to resend, because another replica has its hold (421) or this one is busy
+        // (429). Drain the body first. Otherwise the container may reset the connection, and the sender would miss the
+        // response.
         boolean asksToResend = reply.status() == 421 || reply.status() == 429;
         if (asksToResend) {
             request.getInputStream().transferTo(OutputStream.nullOutputStream());
@@ -166,6 +167,7 @@ public final class ConcordatFilter implements Filter {
         }
     }
 
+    /** Runs the handler in the transaction, ends its work, and then sends the buffered response. */
     private static void serve(HttpServletRequest request, BufferedResponse buffered, FilterChain chain)
             throws Exception {
         request.setAttribute(RESPONSE, buffered);
@@ -174,6 +176,8 @@ public final class ConcordatFilter implements Filter {
         try {
             buffered.incoming.run(() -> chain.doFilter(new JoinedRequest(request), buffered));
         } catch (Throwable e) {
+            // If the run has failed, for example in a deadlock, the library has already sent an error response that
+            // tells the caller why. Leave any other exception to the container.
             if (!buffered.fail()) {
                 throw e;
             }

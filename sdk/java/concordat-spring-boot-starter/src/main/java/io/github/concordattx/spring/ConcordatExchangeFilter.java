@@ -41,25 +41,31 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                     + " Turn off redirects there, and add the filter ConcordatExchangeFilter.forConnectorWithoutRedirects()";
 
     /**
-     * Threads for sending calls, which may block while queued or resending. In Reactor's shared pool, a call could be
-     * stuck behind other calls that are waiting for its own run's locks.
+     * The threads that send calls. Sending blocks, and Reactor's shared pool is bounded. That pool could fill up with
+     * calls that are waiting for one run's locks, leaving no thread for the call that lets that run finish.
      */
     private static final Scheduler SENDERS =
             Schedulers.newBoundedElastic(Integer.MAX_VALUE, Integer.MAX_VALUE, "concordat-call", 60, true);
 
-    /** Operations bound to the subscriber's run, which can be invoked from any thread. */
+    /**
+     * Operations bound to the subscriber's run, which can be invoked from any thread.
+     *
+     * @param begin begins a call, or returns null outside a run
+     * @param refuseConnector fails the run because the connector may have followed a redirect
+     */
     private record Caller(Callable<OutgoingCall> begin, Runnable refuseConnector) {
         static final Caller THIS_THREAD =
                 new Caller(OutgoingCall::begin, () -> Concordat.setRollbackOnly(UNKNOWN_CONNECTOR));
     }
 
     static {
-        // A call made after flatMap or a retry starts on an HTTP client thread, where it would bypass the transaction.
-        // Only Reactor's context reaches that thread, so capture the run in it. This is the only hook that sees the
-        // final subscription.
+        // In first.flatMap(x -> second).block(), the second call starts on an HTTP client thread, which knows nothing
+        // of the run. Only Reactor's context reaches that thread, so the run must be stored in the context. This global
+        // hook does that, because it runs on the application's thread at the moment of subscription.
         Hooks.onLastOperator(ConcordatExchangeFilter.class.getName(), ConcordatExchangeFilter::captureRun);
     }
 
+    /** What is known in advance about whether the client's connector follows redirects. */
     private final RedirectPolicy policy;
 
     ConcordatExchangeFilter(RedirectPolicy policy) {
@@ -75,6 +81,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW);
     }
 
+    /** Stores this thread's run, if any, in the context of a chain that is being subscribed to. */
     private static Publisher<Object> captureRun(Publisher<Object> chain) {
         if (!worksForRun()) {
             return chain;
@@ -97,12 +104,14 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
      */
     private static boolean worksForRun() {
         try {
+            // The scope is not used. Beginning one returns null outside a run, and throws in such a task.
             return LocalScope.begin() != null;
         } catch (ConcordatException.NoTransaction guarded) {
             return true;
         }
     }
 
+    /** Adds the filter to Spring Boot's builder. The redirect policy is learned later, from the connector. */
     static void addTo(Object builder) {
         ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN));
     }
@@ -120,7 +129,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     @Override
     public Mono<ClientResponse> filter(ClientRequest request, ExchangeFunction next) {
-        // The filter may be installed twice: by Spring Boot and by the application.
+        // The filter may be installed twice: by Spring Boot and by the application. The outer filter handles the call,
+        // and the inner one only contributes what it knows about redirects.
         if (request.attributes().get(WebClientTransport.ATTRIBUTE) instanceof WebClientTransport outer) {
             outer.policy.compareAndSet(RedirectPolicy.UNKNOWN, policy);
             return next.exchange(request);
@@ -139,7 +149,13 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         });
     }
 
-    /** Watches the body's first subscription. WebClient subscribes again to release it, when an error is expected. */
+    /**
+     * Reports errors in the response body to the call. The receipts have been accepted by then, so the service's writes
+     * would otherwise commit although the application saw the call fail.
+     *
+     * <p>Only the first subscription counts. WebClient subscribes again to release the body, and an error is normal
+     * then.
+     */
     private static ClientResponse watch(ClientResponse response, OutgoingCall call) {
         AtomicBoolean subscribed = new AtomicBoolean();
         return response.mutate()
@@ -148,9 +164,11 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Reports a body that fails or times out. {@code timeout()} appears here only as a cancellation, but the
-     * application sees an error and may repeat the call. A subscriber that needs no more data, such as {@code
-     * bodyToMono(Void.class)}, also cancels, and is recognized because it does so on the delivering thread.
+     * Reports a body that fails or times out. A {@code timeout()} further down the chain appears here only as a
+     * cancellation, but the application sees an error and may repeat the call.
+     *
+     * <p>A subscriber that needs no more data, such as {@code bodyToMono(Void.class)}, also cancels. That harmless case
+     * is recognized because the cancellation comes from the thread that delivered the data.
      */
     private static <T> Flux<T> watchBody(Flux<T> body, OutgoingCall call) {
         AtomicReference<Thread> deliverer = new AtomicReference<>();
@@ -171,9 +189,10 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    // We cannot tell whether an unknown connector followed a redirect. That is harmless if the call
-                    // failed, since none of its work commits, except in a serializable run, where even a failed call's
-                    // reads must be checked for conflicts.
+                    // If the policy is still unknown, the application has replaced Spring Boot's connector with one
+                    // that may have followed a redirect. That is harmless if the call failed, since none of its work
+                    // commits. The exception is a serializable run, where even a failed call's reads must be checked
+                    // for conflicts.
                     boolean needsReceipts = response.statusCode().value() < 400 || call.isSerializable();
                     boolean mayHaveLostWork = needsReceipts && transport.policy.get() == RedirectPolicy.UNKNOWN;
                     if (!mayHaveLostWork) {

@@ -47,6 +47,10 @@ public final class ConcordatFeignCapability implements Capability {
         return (target, methods) -> new FeignThreadCheck(factory, target, methods);
     }
 
+    /**
+     * Reports errors in a streamed body to the call. The receipts have been accepted by then, so the service's writes
+     * would otherwise commit although the application saw the call fail.
+     */
     private static feign.Response watch(feign.Response response, OutgoingCall call, String method) throws IOException {
         feign.Response.Body body = response.body();
         boolean hasArrived = body == null || body.isRepeatable();
@@ -68,6 +72,10 @@ public final class ConcordatFeignCapability implements Capability {
         return name -> List.copyOf(response.headers().getOrDefault(name, List.of()));
     }
 
+    /**
+     * Removes any transaction header that the application copied into a request outside a run. With that header, the
+     * service would prepare work that is never committed.
+     */
     private static Request outside(Request request) {
         Map<String, Collection<String>> headers = new LinkedHashMap<>(request.headers());
         boolean wasCopied = headers.keySet().removeIf(OutgoingCall.TRANSACTION::equalsIgnoreCase);
@@ -82,6 +90,10 @@ public final class ConcordatFeignCapability implements Capability {
                 : request;
     }
 
+    /**
+     * Sends the requests of one call. Feign's redirects are disabled, because a redirect response can carry receipts.
+     * The library follows redirects itself if the application's options ask for that.
+     */
     private record FeignTransport(Client client, Request original, Request.Options options)
             implements Transport<feign.Response> {
         @Override
@@ -92,6 +104,8 @@ public final class ConcordatFeignCapability implements Capability {
         @Override
         public Response<feign.Response> send(Message message) throws IOException {
             Map<String, Collection<String>> headers = new LinkedHashMap<>(message.headers());
+
+            // The pooled connections keep reaching the wrong replica. Closing them lets the load balancer choose again.
             if (message.newConnection()) {
                 headers.put("Connection", List.of("close"));
             }
@@ -113,6 +127,7 @@ public final class ConcordatFeignCapability implements Capability {
             return new Response<>(response, response.status(), headers(response), () -> start(response), response);
         }
 
+        /** Returns the beginning of the body, for an error message. */
         private static String start(feign.Response response) throws IOException {
             return response.body() == null
                     ? ""

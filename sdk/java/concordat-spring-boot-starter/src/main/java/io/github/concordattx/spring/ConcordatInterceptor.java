@@ -26,16 +26,22 @@ import org.springframework.web.client.RestTemplate;
  * a client some other way, if you replace such a builder's request factory, or if a service responds with redirects.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
+    /** The request attribute that holds the {@link FirstCall}. */
     private static final String FIRST_CALL = FirstCall.class.getName();
 
+    /** The request attribute that holds the load balancer's interceptor, if {@link #balance} has deferred it. */
     private static final String BALANCER = ConcordatInterceptor.class.getName() + ".balancer";
 
     /** The request initializer installed on every client that takes part in transactions. */
     static final ClientHttpRequestInitializer BEGIN_CALL = ConcordatInterceptor::beginFirstCall;
 
-    /** The call begun when a request was created. Once it is taken, a retry of the request must begin a new call. */
+    /**
+     * The call that the initializer began when the request was created. The interceptor takes it when the request is
+     * first sent. If an outer interceptor retries the request, each retry begins a new call.
+     */
     private record FirstCall(OutgoingCall call, AtomicBoolean taken) {}
 
+    /** Whether the request factory might follow redirects. If so, services are told to fail rather than redirect. */
     private final boolean mayFollowRedirects;
 
     ConcordatInterceptor(boolean mayFollowRedirects) {
@@ -70,9 +76,11 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Begins the call and sets a fallback header, in case the application has replaced the request factory, which we
-     * cannot detect. The header then prevents the service from committing on its own, and the unclosed call fails the
-     * run.
+     * Begins the call as soon as the request is created, and gives the request a provisional transaction header.
+     *
+     * <p>This is a safety net. If the application replaces Spring Boot's request factory, the interceptor inside that
+     * factory never runs. The provisional header then prevents the service from committing on its own, and the run
+     * fails because the call is never closed.
      */
     private static void beginFirstCall(HttpRequest request) {
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
@@ -85,6 +93,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         }
     }
 
+    /** Returns whether the request already belongs to a call in a run. */
     static boolean takesPart(HttpRequest request) {
         return request.getAttributes().containsKey(FIRST_CALL)
                 || request.getAttributes().containsKey(RestTransport.ATTRIBUTE);
@@ -142,7 +151,10 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         }
     }
 
-    /** Returns a request factory that applies this interceptor only inside a run. */
+    /**
+     * Wraps Spring Boot's request factory, so that it applies this interceptor inside a run and behaves as configured
+     * otherwise.
+     */
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpRequestFactory> factories = (Transports<ClientHttpRequestFactory>) built;
@@ -157,12 +169,15 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 : new OutsideHttpRequest(factories.configured.createRequest(uri, method));
     }
 
+    /** Sends a signed request through a copy of Spring Boot's request factory that does not follow redirects. */
     private static ClientHttpResponse execute(
             Transports<ClientHttpRequestFactory> factories, HttpRequest request, byte[] body) throws IOException {
+        // If the configured factory would have followed redirects, the library must follow them in its place.
         RestTransport transport = (RestTransport) request.getAttributes().get(RestTransport.ATTRIBUTE);
         transport.wantsRedirects = factories.followsRedirects;
 
-        // This wrapper hands the body to the factory in the same way as after any other interceptor.
+        // Even without interceptors, this wrapper is useful: it passes the buffered body to the factory exactly as
+        // Spring does at the end of an interceptor chain.
         ClientHttpRequest copy = new InterceptingClientHttpRequestFactory(
                         factories.forRun(transport.newConnection), List.of())
                 .createRequest(request.getURI(), request.getMethod());

@@ -26,6 +26,7 @@ final class FeignThreadCheck implements InvocationHandler {
     private final InvocationHandlerFactory factory;
     private final Target<?> target;
     private final Map<Method, MethodHandler> methods;
+    /** The handler that Feign would use without this check. It includes the circuit breaker, if any. */
     private final InvocationHandler unchecked;
 
     FeignThreadCheck(InvocationHandlerFactory factory, Target<?> target, Map<Method, MethodHandler> methods) {
@@ -51,7 +52,8 @@ final class FeignThreadCheck implements InvocationHandler {
             return unchecked.invoke(proxy, method, args);
         }
 
-        // Feign passes no context from the handler to the method, so each call of a run needs its own handler.
+        // The circuit breaker sits between the invocation handler and the method handler that sends the request. Feign
+        // passes no context from one to the other, so build a handler for this call that remembers the current thread.
         Map<Method, MethodHandler> checked = new LinkedHashMap<>(methods);
         checked.put(method, onThisThreadOnly(methods.get(method)));
         return factory.create(target, checked).invoke(proxy, method, args);

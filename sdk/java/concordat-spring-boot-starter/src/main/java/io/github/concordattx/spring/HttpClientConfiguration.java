@@ -51,6 +51,7 @@ final class HttpClientConfiguration {
     private static final Class<?> CONNECTOR_BUILDER =
             WEB_CLIENT ? bootType("http.client.reactive.ClientHttpConnectorBuilder") : null;
 
+    /** Registers the customizer beans that Spring Boot applies to its client builders. */
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
         public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
@@ -74,6 +75,7 @@ final class HttpClientConfiguration {
             }
         }
 
+        /** Registers a bean that implements the named customizer interface, if this Spring Boot version includes it. */
         private static void register(BeanDefinitionRegistry registry, String name, Consumer<Object> customizer) {
             Class<?> type = bootType(name);
             if (type == null) {
@@ -109,7 +111,10 @@ final class HttpClientConfiguration {
         return new HttpClientPostProcessor(ConcordatProperties.bind(environment).excludedClients(), beans);
     }
 
-    /** Wraps Spring Boot's transport builders, so that runs use a copy without redirects; see {@link Transports}. */
+    /**
+     * Wraps Spring Boot's builders of request factories and connectors. Calls in a run need a variant that does not
+     * follow redirects, because a redirect response can carry receipts.
+     */
     @Bean
     static BeanPostProcessor concordatTransports(ConfigurableListableBeanFactory beans) {
         Class<?> factoryBuilder = bootType("http.client.ClientHttpRequestFactoryBuilder");
@@ -137,7 +142,14 @@ final class HttpClientConfiguration {
         };
     }
 
+    /**
+     * Proxies a builder so that each factory or connector that it builds has a <em>twin</em>, which has the same
+     * settings except that redirects are disabled.
+     *
+     * @param combine merges the two into a single factory or connector that uses the twin inside a run
+     */
     private static Object withTwin(Object builder, Class<?> type, Function<Transports<?>, Object> combine) {
+        // Look up what is needed to call builder.build(settings.withRedirects(DONT_FOLLOW)) by reflection.
         Method build = Arrays.stream(type.getMethods())
                 .filter(method -> method.getName().equals("build") && method.getParameterCount() == 1)
                 .findAny()
@@ -154,6 +166,8 @@ final class HttpClientConfiguration {
                     .findAny()
                     .orElse(defaults);
             Object twinSettings = ReflectionUtils.invokeMethod(withRedirects, settings, dontFollow);
+
+            // If disabling redirects changed the settings, the application's own settings follow redirects.
             return combine.apply(new Transports<>(
                     call.proceed(),
                     !twinSettings.equals(settings),

@@ -20,13 +20,22 @@ import org.springframework.web.client.RestTemplate;
 /**
  * Adapts {@code RestTemplate}, {@code RestClient} and {@code RestClient.Builder} beans. Any interceptor makes a client
  * buffer request bodies, so {@link ConcordatInterceptor} is applied only to calls inside a run.
+ *
+ * <p>A client takes part through two components. The request initializer {@code BEGIN_CALL} marks each request that is
+ * created in a run, and the interceptor then signs the request and collects the receipts. Clients from Spring Boot's
+ * builders already have both. This class adds them to clients that the application built itself.
  */
 @SuppressWarnings({"deprecation", "removal"})
 final class RestClientBeans implements HttpClientPostProcessor.Adapter {
-    // These two no-op initializers are markers. Unlike a bean name, a marker is inherited by derived clients.
+    /**
+     * Marks a client that stays out of transactions. The marker is a no-op initializer because, unlike a bean name, an
+     * initializer is inherited by clients derived with {@code mutate()}.
+     */
     private static final ClientHttpRequestInitializer EXCLUDED = request -> {};
+    /** Marks a client that this class has adapted, and whose request factory therefore is not Spring Boot's. */
     private static final ClientHttpRequestInitializer OWN_FACTORY = request -> {};
 
+    /** Spring Cloud's load-balancing interceptor type, or null if it is not on the class path. */
     private static final Class<?> BALANCER = HttpClientConfiguration.typeOrNull(
             "org.springframework.cloud.client.loadbalancer.BlockingLoadBalancerInterceptor");
 
@@ -46,8 +55,11 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     /**
-     * Redirects all interceptor methods, not just intercept. Spring 7 chains interceptors through default methods,
-     * whose internal calls to intercept would bypass the proxy.
+     * Proxies the load balancer so that it chooses a replica again each time the library resends a call in search of
+     * the run's hold.
+     *
+     * <p>All interceptor methods are forwarded, not just intercept. Spring 7 chains interceptors through default
+     * methods, whose internal calls to intercept would bypass the proxy.
      */
     private static Object adaptBalancer(ClientHttpRequestInterceptor balancer) {
         ClientHttpRequestInterceptor adapted =
@@ -107,6 +119,8 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
      */
     private static void adapt(RestTemplate template) {
         List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
+
+        // By adding the interceptor itself, the application has declared that its factory does not follow redirects.
         boolean redirectsAreOff = others.removeIf(ConcordatInterceptor.class::isInstance);
         if (!redirectsAreOff && !needsInterceptor(template.getClientHttpRequestInitializers())) {
             return;
@@ -119,6 +133,9 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         markOwnFactory(template.getClientHttpRequestInitializers());
     }
 
+    /**
+     * Returns a factory that applies the interceptor inside a run, and delegates directly to {@code factory} otherwise.
+     */
     private static ClientHttpRequestFactory interceptInRun(
             ClientHttpRequestFactory factory, ConcordatInterceptor join) {
         // An excluded client may share this factory.
@@ -153,6 +170,8 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
 
         RestClient.Builder builder = client.mutate().requestInitializers(RestClientBeans::markOwnFactory);
         RestClient outsideRun = builder.build();
+
+        // If the application has added the interceptor itself, one client serves both purposes.
         if (hasInterceptor(builder)) {
             return outsideRun;
         }
@@ -174,6 +193,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         return BeanProxies.afterBuild(builder, RestClient.Builder.class, client -> adapt((RestClient) client));
     }
 
+    /** Returns a builder's initializers. The builder has no getter, so they are read through a clone's callback. */
     private static List<ClientHttpRequestInitializer> initializers(RestClient.Builder builder) {
         List<ClientHttpRequestInitializer> initializers = new ArrayList<>();
         builder.clone().requestInitializers(initializers::addAll);

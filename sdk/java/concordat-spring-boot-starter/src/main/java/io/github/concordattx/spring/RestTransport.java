@@ -23,14 +23,21 @@ final class RestTransport implements Transport<ClientHttpResponse> {
     /** The request attribute through which the request factory finds this transport. */
     static final String ATTRIBUTE = RestTransport.class.getName();
 
-    /** Set by the wrapper around Spring Boot's request factory, which knows the application's redirect setting. */
+    /**
+     * Whether the library should follow redirects on the application's behalf. The wrapper around Spring Boot's request
+     * factory sets this while sending, because only that wrapper knows the application's setting.
+     */
     volatile boolean wantsRedirects;
 
+    /** Tells the same wrapper to avoid pooled connections, because they keep reaching the wrong replica. */
     volatile boolean newConnection;
 
     private final HttpRequest original;
     private final byte[] body;
     private final ClientHttpRequestExecution execution;
+    /**
+     * Whether a custom request factory might follow redirects itself, which would lose the receipts that they carry.
+     */
     private final boolean mayFollowRedirects;
 
     RestTransport(HttpRequest original, byte[] body, ClientHttpRequestExecution execution, boolean mayFollowRedirects) {

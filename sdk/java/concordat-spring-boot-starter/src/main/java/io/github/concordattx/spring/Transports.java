@@ -14,8 +14,13 @@ import org.springframework.util.function.SingletonSupplier;
  * @param <T> the type of the factory or connector
  */
 final class Transports<T> {
+    /** The instance with the application's own settings, which is used outside runs. */
     final T configured;
     final boolean followsRedirects;
+    /**
+     * Supplies the copy without redirects. It is created on first use, and only if {@code configured} follows
+     * redirects.
+     */
     private final Supplier<T> twin;
     private final SpareClients<T> spares;
 

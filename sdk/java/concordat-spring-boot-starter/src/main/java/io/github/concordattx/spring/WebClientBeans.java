@@ -22,7 +22,9 @@ final class WebClientBeans implements HttpClientPostProcessor.Adapter {
             return BeanProxies.afterBuild(builder, WebClient.Builder.class, this::adapt);
         }
         if (bean instanceof WebClient client && client.mutate() != null && needsFilter(client.mutate())) {
-            // Put the filter first, as in Spring Boot's builder, so that each resend goes through the load balancer.
+            // Put the filter first, so that a load-balancing filter chooses a replica again whenever the library
+            // resends a call. The client's connector is unknown and may follow redirects, so services are told not to
+            // send any.
             return client.mutate()
                     .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW)))
                     .build();

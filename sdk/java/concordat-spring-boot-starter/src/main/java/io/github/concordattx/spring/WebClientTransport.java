@@ -21,22 +21,37 @@ import reactor.core.publisher.Mono;
 import reactor.util.context.ContextView;
 
 /**
- * Sends the requests for one {@code WebClient} call, blocking until each response arrives.
+ * Sends the HTTP requests for one {@code WebClient} call inside a run, blocking until each response arrives.
+ * {@link ConcordatExchangeFilter} creates one instance per call, and uses it on a thread that may block.
  *
- * <p>The library may send a call more than once, to follow a redirect or to reach the replica that holds the run's open
- * branch. This class therefore keeps the encoded body, and tracks how the client's connector treats redirects.
+ * <p>One call can take several requests, so this class keeps the encoded body. The library resends a call that reached
+ * a busy replica, or a replica that does not have the run's hold. It also follows redirects itself, because a redirect
+ * response can carry receipts. If a POST prepares an order and answers 303, a connector that followed the redirect
+ * would drop the receipt, and the run would commit without the order.
+ *
+ * <p>A filter cannot inspect the client's connector to see whether it follows redirects. The starter therefore wraps
+ * the connectors that Spring Boot builds. The wrapper finds this transport in the Reactor context, and calls
+ * {@link #choose} for each request.
  */
 final class WebClientTransport implements Transport<ClientResponse> {
-    /** The request attribute through which a second instance of the filter finds this transport. */
+    /**
+     * The request attribute that refers to this transport. If both the starter and the application have added the
+     * filter, the attribute tells the inner filter that the call is already being handled.
+     */
     static final String ATTRIBUTE = WebClientTransport.class.getName();
 
-    /** What the application expects its connector to do with a redirect. */
+    /** What is known about how the client's connector handles redirects. */
     enum RedirectPolicy {
-        /** No policy was reported, which means that the application has replaced Spring Boot's connector. */
+        /**
+         * The initial value for a client from Spring Boot's builder. If the policy is still unknown when the response
+         * arrives, the application has replaced the connector, and the filter cannot rule out that receipts were lost.
+         */
         UNKNOWN,
-        /** A custom connector might follow redirects, so the service is told not to send any. */
+        /** The connector is not under the starter's control, so the service is told to fail rather than redirect. */
         MAY_FOLLOW,
+        /** The application wants redirects followed. The library follows them in place of the connector. */
         FOLLOW,
+        /** The connector does not follow redirects, and the application receives them as responses. */
         DONT_FOLLOW
     }
 
@@ -44,13 +59,22 @@ final class WebClientTransport implements Transport<ClientResponse> {
     @SuppressWarnings("ArrayRecordComponent")
     private record Body(byte[] bytes, MediaType type) {}
 
-    /** Set by Spring Boot's connector, or else by a filter that the application added. */
+    /**
+     * The client's redirect policy. It may become known only while the first request is being sent: either in
+     * {@link #choose}, or from an inner filter with which the application declares that redirects are disabled.
+     */
     final AtomicReference<RedirectPolicy> policy;
 
     private final ClientRequest original;
+    /** The rest of the filter chain, which ends at the connector. */
     private final ExchangeFunction next;
+    /**
+     * The subscriber's Reactor context. Blocking starts a new subscription, which would otherwise lose that context.
+     */
     private final ContextView context;
+    /** Whether the current request should avoid pooled connections, because they keep reaching the wrong replica. */
     private volatile boolean newConnection;
+    /** The request body, or null until the first request has encoded it. */
     private volatile Body body;
 
     WebClientTransport(ClientRequest original, ExchangeFunction next, ContextView context, RedirectPolicy policy) {
@@ -70,10 +94,16 @@ final class WebClientTransport implements Transport<ClientResponse> {
         return policy.get() == RedirectPolicy.MAY_FOLLOW;
     }
 
-    /** Returns the connector for the request that is being sent. */
+    /**
+     * Records the application's redirect setting, and returns a connector that does not follow redirects.
+     *
+     * @param connectors the connector that Spring Boot configured, and its copies with redirects disabled
+     */
     ClientHttpConnector choose(Transports<ClientHttpConnector> connectors) {
         policy.set(connectors.followsRedirects ? RedirectPolicy.FOLLOW : RedirectPolicy.DONT_FOLLOW);
         return (method, uri, callback) -> connectors.forRun(newConnection).connect(method, uri, request -> {
+            // Close this connection after the response, so that the load balancer can route the next resend elsewhere.
+            // The JDK's client forbids this header, so for that client forRun supplies a new connector instead.
             if (newConnection && connectors.canCloseConnections()) {
                 request.getHeaders().setConnection("close");
             }
@@ -97,6 +127,9 @@ final class WebClientTransport implements Transport<ClientResponse> {
         ClientResponse response = next.exchange(request)
                 .contextWrite(empty -> empty.putAll(context).put(WebClientTransport.class, this))
                 .block(timeout);
+
+        // The library uses the two functions only for a response that the application will not receive. The first reads
+        // the body for an error message, and the second releases the connection.
         return new Response<>(
                 response,
                 response.statusCode().value(),
@@ -109,7 +142,10 @@ final class WebClientTransport implements Transport<ClientResponse> {
                 () -> response.releaseBody().timeout(timeout).onErrorComplete().block());
     }
 
-    /** Encodes the body only once. A stream or a hot publisher would be empty the second time. */
+    /**
+     * Writes the request body. The first request runs the application's encoder and records the bytes, and later
+     * requests replay them. Encoding again would not work, because a stream or a hot publisher can be read only once.
+     */
     private Mono<Void> writeBody(ClientHttpRequest out, BodyInserter.Context codecs) {
         if (body != null) {
             return writeEncoded(out);

@@ -52,6 +52,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
 
     @Override
     public Result invoke(Invoker<?> next, Invocation invocation) {
+        // Only the second pass finds this attribute, which the first pass attached to the invocation.
         if (invocation.get(Tries.class) instanceof Tries tries) {
             return tries.invoke(next, invocation);
         }
@@ -84,6 +85,9 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         return next.invoke(invocation);
     }
 
+    /**
+     * Sends a call as part of the run. The library models calls as HTTP, so attachments become the headers of a POST.
+     */
     private static Result callInRun(OutgoingCall call, Invoker<?> next, Invocation invocation) {
         URL url = next.getUrl();
         String cluster = url.getParameter(CommonConstants.CLUSTER_KEY, "");

@@ -38,6 +38,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
     /** The most recent request. If the call began a hold, this request's provider is the holder. */
     private volatile Tries.Try latest;
 
+    /** The round-robin position for {@link #nextProvider}. */
     private int turn = ThreadLocalRandom.current().nextInt(Short.MAX_VALUE);
 
     DubboTransport(Invoker<?> next, RpcInvocation original) {
@@ -47,9 +48,11 @@ final class DubboTransport implements Transport<Supplier<Result>> {
 
     @Override
     public Response<Supplier<Result>> send(Message message) throws IOException {
+        // The only message without a body is the library's request to prepare or roll back the hold.
         return message.hasBody() ? call(message) : endHold(message);
     }
 
+    /** Sends the application's invocation. Dubbo selects the provider for the first request, but not for a resend. */
     private Response<Supplier<Result>> call(Message message) throws IOException {
         Tries tries = new Tries(message.timeout());
         RpcInvocation invocation =
@@ -67,12 +70,15 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             if (!(next instanceof ClusterInvoker<?> cluster)) { // A service mesh chooses the provider.
                 return tries.invoke(next, invocation);
             }
+
+            // ConsumerFilter finds this attribute, and records in it each request that the cluster sends to a provider.
             invocation.put(Tries.class, tries);
             return (latest == null ? cluster : nextProvider(cluster, invocation)).invoke(invocation);
         });
 
         latest = tries.last();
         invocation.getInvokedInvokers().forEach(original::addInvokedInvoker); // for Dubbo's metrics and traces
+        // Only the last response's receipts are kept, so the work of any other successful provider would be lost.
         if (tries.haveSeveralResults()) {
             throw ConsumerFilter.refuse(next.getUrl(), original, "its cluster has called several providers");
         }
@@ -90,7 +96,10 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         return providers.isEmpty() ? cluster : providers.get(turn++ % providers.size());
     }
 
-    /** Ends the hold by calling its provider directly, even if that provider has unregistered to shut down. */
+    /**
+     * Asks the holder to prepare or roll back. The request uses Dubbo's built-in echo method, which runs no application
+     * code. It goes directly to the provider, which may already have unregistered in order to shut down.
+     */
     private Response<Supplier<Result>> endHold(Message message) throws IOException {
         Tries.Try first = latest;
         RpcInvocation echo = copy(first.invocation, Wire.END_OF_HOLD, new Class<?>[] {Object.class}, new Object[] {""});
@@ -140,11 +149,13 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             attachments.putIfAbsent(Wire.OF_REQUEST.contains(lowerCase) ? lowerCase : name, values.get(0));
         });
 
+        // Name the signing application, so that a provider can detect a header forwarded by one without the library.
         if (attachments.get(CommonConstants.REMOTE_APPLICATION_KEY) instanceof String application) {
             attachments.put(Wire.SENDER, application);
         }
     }
 
+    /** Sends a request and waits for it. An RpcException is deferred, so that the library sees the response first. */
     private static Response<Supplier<Result>> receive(Tries tries, Supplier<Result> request) throws IOException {
         Result result;
         try {

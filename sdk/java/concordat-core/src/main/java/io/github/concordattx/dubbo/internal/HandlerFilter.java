@@ -26,10 +26,12 @@ public final class HandlerFilter implements Filter {
 
     @Override
     public Result invoke(Invoker<?> handler, Invocation invocation) {
+        // ResponseFilter attaches a ProviderCall to every call that carries a transaction.
         if (invocation.get(ProviderCall.class) instanceof ProviderCall call) {
             return call.runHandler(handler, invocation);
         }
 
+        // This call carries none. Joining with empty headers only checks whether its route requires a transaction.
         URL url = handler.getUrl();
         Settings.Provider provider = settings.provider;
         if (provider != null && !Wire.isInJvm(url) && !Wire.belongsToDubbo(url, invocation)) {

@@ -21,8 +21,9 @@ final class ProviderCall {
     private final Settings.Provider provider;
     private final Transport.Headers headers;
 
-    // The joined request, until it finishes. At most one of {@code incoming} and {@code answer} is set.
+    /** The joined request, until it finishes. At most one of {@code incoming} and {@code answer} is set. */
     private volatile IncomingRequest incoming;
+    /** The library's reply, once the request has finished or was answered without running the service method. */
     private volatile IncomingRequest.Reply answer;
 
     ProviderCall(Settings.Provider provider, String transaction, Invocation invocation) {
@@ -34,6 +35,7 @@ final class ProviderCall {
         };
     }
 
+    /** Serves the caller's request to prepare or roll back its hold, which corresponds to OPTIONS in HTTP. */
     void endHold() {
         try {
             provider.service().endHold(null, "OPTIONS", headers);
@@ -42,6 +44,7 @@ final class ProviderCall {
         }
     }
 
+    /** Joins the transaction and runs the service method, unless the library rejects the call. */
     Result runHandler(Invoker<?> handler, Invocation invocation) {
         if (incoming == null) { // A filter may run the handler again.
             String path = Wire.path(handler.getUrl(), invocation);
@@ -54,6 +57,7 @@ final class ProviderCall {
                 return AsyncRpcResult.newDefaultAsyncResult(answered, invocation);
             }
             if (incoming == null) {
+                // The route is configured to ignore transactions.
                 return handler.invoke(invocation);
             }
             incoming.matched(path);
@@ -87,6 +91,7 @@ final class ProviderCall {
             return;
         }
 
+        // The library has rejected the call or cannot commit its work, so replace the method's result with the error.
         if (reply.text() != null && reply.status() >= 400) {
             response.setValue(null);
             response.setException(new IllegalStateException(reply.text()));

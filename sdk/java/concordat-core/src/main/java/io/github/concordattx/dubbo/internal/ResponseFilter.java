@@ -58,9 +58,9 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
                     + " ConcordatDubbo.serve. If its work may commit alone, wrap the call in Concordat.outside";
         }
 
-        // An intermediate application without the library forwards the header to us, and our receipts to its caller.
-        // The caller would accept those receipts and never notice that the intermediate application had committed on
-        // its own.
+        // Suppose that A calls B, which lacks the library, and B calls this provider. Dubbo forwards A's header to us
+        // and our receipts to A, so A would never notice that B had committed on its own. Detect this by comparing the
+        // application that signed the header with the application that sent the call.
         String signer = invocation.getAttachment(Wire.SENDER);
         String sender = invocation.getAttachment(CommonConstants.REMOTE_APPLICATION_KEY);
         if (signer != null && sender != null && !signer.equals(sender)) {
@@ -70,6 +70,10 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         return null;
     }
 
+    /**
+     * Answers a request to prepare or roll back a hold, and passes any other call down the chain. The remaining filters
+     * run as outside work, until {@link HandlerFilter} joins the transaction.
+     */
     private static Result serve(ProviderCall call, Invoker<?> next, Invocation invocation) {
         if (invocation.getMethodName().equals(Wire.END_OF_HOLD)) {
             call.endHold();
@@ -79,6 +83,7 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         try {
             return Concordat.callOutside(() -> next.invoke(invocation));
         } catch (RuntimeException | Error e) {
+            // Status 0 means that there is no response, and rolls back the work.
             call.finish(0);
             throw e;
         }

@@ -29,6 +29,7 @@ final class Tries {
         final URL consumerUrl = RpcContext.getServiceContext().getConsumerUrl();
 
         private volatile boolean succeeded;
+        /** Whether the provider responded, even with an exception, as opposed to timing out or being unreachable. */
         private volatile boolean answered;
         private volatile String receipts;
 
@@ -62,6 +63,9 @@ final class Tries {
         deadline = System.nanoTime() + timeout.toNanos();
     }
 
+    /**
+     * Sends one request to a provider, with its timeout limited to the run's remaining time, and records the response.
+     */
     Result invoke(Invoker<?> provider, Invocation invocation) {
         URL url = provider.getUrl(); // This URL includes the provider's settings.
         if (RpcUtils.isOneway(url, invocation)) {
@@ -120,6 +124,8 @@ final class Tries {
             return 200;
         }
 
+        // The provider's library may have rejected the call: it refused the transaction, the run's hold is in another
+        // provider, or no thread was free. The first word of the receipts attachment says which.
         return switch (last.receipts == null ? "" : last.receipts.split("[ ;]", 2)[0]) {
             case "refused" -> 403;
             case "elsewhere" -> 421;

@@ -7,6 +7,10 @@ import java.sql.SQLException;
 /**
  * An application statement that can be sent in the same round trip as the SQL that begins its branch.
  *
+ * <p>For example, the first UPDATE of a PostgreSQL branch can be sent as
+ * {@code CALL begin_branch(...); SAVEPOINT ...; UPDATE ...}. The {@link Dialect} decides whether to combine the
+ * statements or to execute the UPDATE by itself.
+ *
  * @param alone executes the statement by itself
  * @param combiner prepares the statement with that SQL as a prefix
  * @param result returns the value that {@code alone} would have returned. Call it after skipping the prefix's results

@@ -31,6 +31,7 @@ import java.util.concurrent.locks.ReentrantLock;
  * <p>In a hold, each call gets a new instance, which takes over the connection from the previous call's instance.
  */
 public final class Branch {
+    /** How long {@link #runOnPool} waits for a connection, in milliseconds. */
     private static final long POOL_WAIT = 1000;
     private static final int PING_SECONDS = 5;
 
@@ -54,7 +55,7 @@ public final class Branch {
     private final Users users;
     private final ReentrantLock lock = new ReentrantLock(true);
 
-    /** Null while the branch has no connection. */
+    /** Wraps the connection and issues the database-specific SQL. Null while the branch has no connection. */
     private volatile Dialect dialect;
     /**
      * The semaphore that limits how many of the pool's connections are held between calls, or null if this branch has
@@ -62,8 +63,11 @@ public final class Branch {
      */
     private Semaphore places;
 
+    /** The auto-commit mode to restore before the connection is returned. */
     private boolean initialAutoCommit;
+    /** The level that the branch began with. DEFAULT stands for the connection's level. */
     private Isolation isolation = Isolation.DEFAULT;
+    /** The connection's default level, or null until it is needed. Reading it may cost a round trip. */
     private Isolation connectionIsolation;
     /** Whether the application set its own lock timeout, and therefore expects lock timeout errors. */
     private boolean ownLockTimeout;
@@ -71,7 +75,7 @@ public final class Branch {
     private final AtomicInteger writeStatements = new AtomicInteger();
     /** Whether any statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
     private boolean mayHaveQueried;
-    /** Whether the request that began the branch was declared independent. */
+    /** Whether the application allowed the run to have other branches in this database, at the risk of lost updates. */
     private boolean independent;
     /** The first failure of the run that happened in this database, or null. */
     private Failure ownFailure;
@@ -89,8 +93,11 @@ public final class Branch {
     /** Null until the branch is prepared. */
     volatile Receipt receipt;
 
+    /** Whether a prepare was attempted. Even a failed attempt may have left a prepared branch in the database. */
     volatile boolean triedToPrepare;
+    /** The SQL that asks the database whether the prepared branch has committed, or null before the prepare. */
     String outcomeQuery;
+    /** The application statement in progress, or null. Another thread can cancel it without the branch's lock. */
     private Statement running; // guarded by this
 
     public Branch(RunState run, BranchOptions options, Pool pool, Users users) {
@@ -206,12 +213,14 @@ public final class Branch {
      */
     private boolean hasLostHold(SQLException error) {
         try {
+            // SQLSTATE class 08 means a connection error.
             return continued && (String.valueOf(error.getSQLState()).startsWith("08") || isLost(dialect.connection));
         } catch (SQLException closed) {
             return true;
         }
     }
 
+    /** Like {@link #own}, for SQL that returns no result. */
     public void ownRun(Action<SQLException> sql) {
         own(() -> {
             sql.run();
@@ -230,6 +239,8 @@ public final class Branch {
             ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
             return result;
         } catch (SQLException e) {
+            // The statement may have shared a round trip with the SQL that begins the branch, and that SQL may be what
+            // failed. Concordat's stored routines use SQLSTATE class YC to refuse a branch.
             if (dialect.isErrorOfBegin(e)) {
                 ConcordatException recorded = failOwn(e);
                 boolean isRefusalOfRoutine = e.getSQLState().startsWith("YC");
@@ -241,6 +252,8 @@ public final class Branch {
                 throw e;
             }
 
+            // Conflicts fail the run, except for a lock timeout that the application asked for, as with NOWAIT. The
+            // application may handle other errors, such as a constraint violation, and continue.
             Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classify(e);
             boolean expectsTimeout = ownLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
@@ -298,6 +311,7 @@ public final class Branch {
         dialect = Dialect.of(connection, pool, run, inTransaction);
     }
 
+    /** Acquires a permit to hold a connection between calls. The limit keeps holds from exhausting the pool. */
     private void takePlace(Semaphore free, long wait) throws SQLException {
         try {
             if (!free.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
@@ -329,12 +343,20 @@ public final class Branch {
         mayHaveQueried |= !text.onlyChangesRows();
     }
 
-    /** Begins the database transaction if necessary, and verifies that its isolation level is strict enough. */
+    /**
+     * Begins the database transaction if necessary, and verifies that its isolation level is strict enough.
+     *
+     * <p>A database transaction cannot change its level. If the branch began at READ COMMITTED and a later local
+     * transaction asks for REPEATABLE READ, the run therefore fails.
+     *
+     * @param ofLocalTransaction the level that the application set on its JDBC connection, or DEFAULT
+     * @param singleStatement whether that connection is in auto-commit mode
+     */
     public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
         if (!begun) {
-            // Remember the connection's default level. Later local transactions and calls that specify no level expect
-            // that default, and this branch may be weaker.
+            // Read the connection's default level before the branch overrides it. A later local transaction or call
+            // that specifies no level expects that default, and must be rejected if the branch's level is weaker.
             boolean mayBeWeaker = (options.isolation() == Isolation.DEFAULT || run.isHeldCall())
                     && wanted != Isolation.DEFAULT
                     && wanted != Isolation.SERIALIZABLE;
@@ -555,6 +577,10 @@ public final class Branch {
         }
     }
 
+    /**
+     * Rolls back any unfinished work and gives up the connection. A connection in a known state goes back to the
+     * application or the pool, and any other connection is discarded. Requires the branch's lock.
+     */
     private void disconnect() {
         if (dialect == null) {
             return;
@@ -576,6 +602,9 @@ public final class Branch {
             reusable = !isLost(connection) && users.leaveIntendedSettings(finished);
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
+
+            // The server may still be executing a statement and holding locks, so kill its session from another
+            // connection.
             kill = dialect.killStatement();
             if (mayHaveProtectedRead()) {
                 run.failUnlessFailed("the isolation level of the request's reads is unknown: " + e.getMessage(), e);
@@ -608,8 +637,11 @@ public final class Branch {
 
     /**
      * Returns whether the branch may have made a <em>protected read</em>, meaning a read at an isolation level that
-     * prevents lost updates. That protection ends with the branch. The caller could still base a write on the result,
-     * even if the result was a 404, so the response must tell the caller about the read (L3).
+     * prevents lost updates.
+     *
+     * <p>That protection ends with the branch. Suppose that this call reads a balance of 10, and the caller's next call
+     * writes 11 in a new branch. The database would not notice a concurrent update between the two. The response
+     * therefore reports the read, even if it is an error such as 404, so that the caller can reject the write (L3).
      */
     private boolean mayHaveProtectedRead() {
         if (run.terms.serializable()) {

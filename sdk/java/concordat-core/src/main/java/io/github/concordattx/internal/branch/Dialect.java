@@ -153,6 +153,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     // Branch lifecycle
 
+    /**
+     * Begins the database transaction. Unless {@code independent} is set, the database refuses the branch if the run
+     * already has another branch there.
+     */
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
     /**
@@ -224,7 +228,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         callDepth = savepoints;
     }
 
-    /** Returns whether {@link #endCall} can undo what a statement does to the session. */
+    /**
+     * Returns whether {@link #endCall} can undo a statement's changes to settings, which requires knowing their names.
+     */
     public final boolean canRestore(SqlText text) {
         return !text.sessionSettings().contains(SqlText.UNKNOWN)
                 && !text.localSettings().contains(SqlText.UNKNOWN);
@@ -257,6 +263,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
+    /** Called after an application statement has succeeded. */
     void afterSuccess(SqlText text) {}
 
     /**
@@ -286,7 +293,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     public abstract void rollbackTo(String name) throws SQLException;
 
-    /** Returns whether the release of this savepoint is the only deferred SQL, and can therefore be cancelled. */
+    /**
+     * Returns whether the release of this savepoint is the only deferred SQL. If so, the release can be cancelled, and
+     * the next query can reuse the savepoint without an extra round trip.
+     */
     public boolean canCancelRelease(String name) {
         return false;
     }
@@ -305,8 +315,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns a function that asks the database whether anything has been written since this call. Set a savepoint
-     * next: the function is valid only while that savepoint is the outermost one.
+     * Returns a function that asks the database whether anything has been written since this call. The SQL text alone
+     * cannot show that, because a SELECT may call a function that writes.
+     *
+     * <p>Set a savepoint next. PostgreSQL tracks writes per savepoint, so the function is valid only while that
+     * savepoint is the outermost one, not counting the savepoints at the start of a hold's calls.
      */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -351,6 +364,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     final Failure classify(SQLException error) {
         for (Throwable t : error) {
             if (t instanceof SQLException e) {
+                // Each case lists PostgreSQL's five-character SQLSTATE, if any, and then the MariaDB and MySQL error
+                // numbers.
                 String code =
                         product == Product.MYSQL ? Integer.toString(e.getErrorCode()) : String.valueOf(e.getSQLState());
                 Failure failure = switch (code) {
@@ -384,11 +399,17 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         String sqlState = String.valueOf(e.getSQLState());
         String message = String.valueOf(e.getMessage());
         Matcher secondCall = SECOND_CALL.matcher(message);
+
+        // PostgreSQL reports an unknown schema or function. MariaDB and MySQL report a missing EXECUTE privilege or an
+        // unknown procedure.
         boolean routineIsMissing = sqlState.equals("3F000")
                 || sqlState.equals("42883")
                 || e.getErrorCode() == 1370
                 || (e.getErrorCode() == 1305 && message.contains("PROCEDURE"));
 
+        // Concordat's routines raise YC002 if the database cannot take part at the moment, and YC001 if the run already
+        // has a branch there. PostgreSQL raises 25006 in a read-only transaction, and 0A000 if the transaction used a
+        // feature that cannot be prepared.
         if (sqlState.equals("YC002")) {
             state.markUnavailable();
         }
@@ -417,9 +438,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns whether the database may have committed despite this error. An error raised by the driver proves nothing.
-     * Neither does a cancellation: if one arrives during the commit, PostgreSQL can report it afterwards, while logging
-     * the statement's duration.
+     * Returns whether a one-phase commit may have taken effect despite this error. An error raised by the driver proves
+     * nothing. Neither does a cancellation: if one arrives during the commit, PostgreSQL can report it afterwards,
+     * while logging the statement's duration.
      */
     final boolean canFollowCommit(SQLException error) {
         String sqlState = Objects.requireNonNullElse(error.getSQLState(), "");

@@ -15,6 +15,9 @@ import javax.sql.DataSource;
  * Recognizes data sources whose connections are interchangeable. A request uses only one connection per data source. If
  * a data source routed connections or selected a tenant on checkout, later statements would silently go to the wrong
  * database or tenant.
+ *
+ * <p>This class also reads pool settings that JDBC does not expose. It uses reflection, so that the library does not
+ * depend on any pool.
  */
 public final class KnownPools {
     /**
@@ -96,7 +99,7 @@ public final class KnownPools {
 
     /** Returns whether the pool enlists its connections in JTA's transactions, even if no manager is configured. */
     public static boolean belongsToJta(DataSource pool) {
-        // Agroal's API has only one implementation of its own, TransactionIntegration.none().
+        // Agroal's API package contains only the no-op integration, so any other class means that JTA is in use.
         Object integration = get(pool, "getConfiguration.connectionPoolConfiguration.transactionIntegration");
         boolean isAgroalUnderJta =
                 integration != null && !integration.getClass().getName().startsWith("io.agroal.api.");
@@ -129,6 +132,7 @@ public final class KnownPools {
                 && threshold >= 0;
     }
 
+    /** Returns whether a getter's result contains a configured hook. Druid's built-in filters do not count. */
     private static boolean isApplicationHook(Object hook) {
         if (hook instanceof Collection<?> hooks) {
             return hooks.stream().anyMatch(KnownPools::isApplicationHook);

@@ -19,6 +19,9 @@ import java.util.Set;
  * <p>A branch that only read can usually skip the prepare. Because a SELECT may call a function that writes, this class
  * confirms that by comparing the session's write counters (Handler_write and related status variables). The library's
  * queries specify their own limit, so that the session's sql_select_limit cannot hide their results.
+ *
+ * <p>Some queries use executable comments to serve both databases: only MariaDB executes a comment marked {@code M!},
+ * and only MySQL executes one marked {@code !80000}.
  */
 final class Mysql extends Dialect {
     /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
@@ -47,6 +50,7 @@ final class Mysql extends Dialect {
     /** The default database to restore when a held call ends, or null if the call has not switched databases. */
     private String catalogToRestore;
 
+    /** Whether the SQL of any statement looked like a write, which makes comparing the counters unnecessary. */
     private boolean lookedLikeWrite;
     /** The write counters before the branch's first apparent read, or null if there has been none. */
     private List<String> initialCounters;
@@ -62,6 +66,7 @@ final class Mysql extends Dialect {
         return true;
     }
 
+    /** Returns the XA transaction id as SQL: the run as its global part, followed by the branch qualifier. */
     private String xid() {
         return "'" + receipt.id() + ":" + receipt.run() + "','" + receipt.qualifier() + "'";
     }
@@ -77,8 +82,9 @@ final class Mysql extends Dialect {
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
-            // Connector/J 3.4 also replays the last statement before the transaction, so make that a no-op. Replaying
-            // begin_branch would make a new session look like the original, and it could commit the work twice.
+            // After losing its connection, the driver repeats the transaction in a new session. Connector/J 3.4 also
+            // repeats the last statement before the transaction, so make that a no-op. Repeating begin_branch would
+            // make the new session look like the original, and it could commit the work twice.
             run("DO 0");
         }
         if (isolation != Isolation.DEFAULT) {
@@ -121,6 +127,7 @@ final class Mysql extends Dialect {
         return isPreparedEvenIfOnlyRead(watched) || hasWritten();
     }
 
+    /** Writes the marker row that will prove a commit, and prepares the XA transaction. */
     @Override
     void prepare(long watchedUntil) throws SQLException {
         end(call("mark_branch", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
@@ -204,12 +211,14 @@ final class Mysql extends Dialect {
         return known.isEmpty() && pool.onlyParticipant != null ? pool.onlyParticipant : known;
     }
 
+    /** Returns the database's participant names if the given isolation level prevents lost updates there. */
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
         return ResponseHeader.parseParticipants(
                 run(call("protected_reads", IsolationLevels.literal(level))).get(0));
     }
 
+    /** Restores the session at the end of a call in a hold, so that the next call does not inherit its changes. */
     @Override
     public void endCall() throws SQLException {
         run(call("end_call", ""));
@@ -234,6 +243,7 @@ final class Mysql extends Dialect {
      */
     @Override
     String killStatement() {
+        // The branch's session holds a named lock, for which IS_USED_LOCK returns the session's connection id.
         return receipt == null ? null : "KILL IS_USED_LOCK('" + receipt.qualifier() + "')";
     }
 
@@ -246,6 +256,8 @@ final class Mysql extends Dialect {
         }
 
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+
+        // Take the baseline for detecting hidden writes before the first statement that looks like a read.
         if (!lookedLikeWrite && initialCounters == null) {
             initialCounters = counters();
         }

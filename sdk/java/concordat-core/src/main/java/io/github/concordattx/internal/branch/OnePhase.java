@@ -44,10 +44,12 @@ public final class OnePhase {
         });
     }
 
+    /** Ends the branch and returns true if it wrote nothing. Otherwise the branch stays open. */
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
-        // If the run fails, this flag makes the caller notify the cluster, which then learns that this database may be
-        // refusing branches (F3).
+        // Nothing is prepared here, but this flag makes the caller notify the cluster if the run fails. After a
+        // failover, a database refuses branches until the cluster has checked it, and the notification alerts the
+        // cluster (F3).
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;
@@ -58,17 +60,21 @@ public final class OnePhase {
         return true;
     }
 
+    /** Sends the commit. After an error, the outcome is unknown unless the database has provably rolled back. */
     private static Outcome commitWriter(Branch branch) {
         Dialect dialect = branch.dialect();
         try {
             dialect.commitOnePhase();
         } catch (SQLException e) {
-            // If the driver replayed the transaction in a new session, the error says nothing about the first commit.
+            // MariaDB's driver can reconnect and replay the transaction. An error from that second session does not
+            // show whether the commit in the first session succeeded.
             boolean isAboutThisCommit = dialect.hasFirstSession();
             branch.failOwn(e);
             branch.rollback();
 
-            // An error alone does not prove a rollback, because a crashing server can send any SQLSTATE.
+            // Some errors state that the transaction was rolled back. Any other error must be of a kind that cannot
+            // occur after a commit, and the rollback above must have succeeded, because a crashing server can send any
+            // SQLSTATE.
             boolean confirmed = (branch.rolledBack && !dialect.canFollowCommit(e)) || dialect.reportsRollback(e);
             return isAboutThisCommit && confirmed ? Outcome.NO_COMMIT : new Outcome(false, e);
         } catch (RuntimeException ofDriver) {

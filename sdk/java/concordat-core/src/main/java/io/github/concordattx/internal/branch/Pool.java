@@ -18,26 +18,36 @@ public final class Pool {
     public interface Wrapped extends Connection {}
 
     public final DataSource dataSource;
+    /** The configured participant name, or null if the database is registered under only one name. */
     final String participant;
+    /** Whether the application has declared that the connections are interchangeable; see {@link #isPlain}. */
     private final boolean declaredPlain;
+    /** Whether the library recognizes the pool's class, and therefore needs no such declaration. */
     private final boolean known;
     /** The auto-commit mode of connections fresh from the pool. */
     private volatile boolean autoCommit = true;
     /**
-     * The latest receipt that PostgreSQL returned on each physical connection. Deriving the next receipt from it saves
-     * a round trip. A restart or failover invalidates the receipt, but also closes its connection.
+     * The latest receipt that PostgreSQL returned on each physical connection. Part of a receipt is the same for every
+     * branch, so the library can build the next receipt without a round trip. A restart or failover invalidates the
+     * cached receipt, but also closes its connection.
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
     /**
-     * The isolation levels at which a PostgreSQL branch has begun successfully. Levels are tracked separately because a
-     * standby, for example, rejects only SERIALIZABLE.
+     * The isolation levels at which a PostgreSQL branch has begun successfully. At these levels, later branches may
+     * begin in the same round trip as their first statement. Levels are tracked separately because a standby, for
+     * example, rejects only SERIALIZABLE.
      */
     final Set<Isolation> provenLevels = ConcurrentHashMap.newKeySet();
     /** Whether the database is PostgreSQL. It is false until the first branch has connected. */
     volatile boolean knownAsPostgres;
-    /** Whether the driver is known not to replay transactions on this pool's connections. */
+    /**
+     * Whether MariaDB's transactionReplay option, which repeats a transaction after a reconnect, is known to be off.
+     */
     volatile boolean knownWithoutReplay;
-    /** Whether begin_branch has reported that the concordat.setting table lists settings to track. Never reset. */
+    /**
+     * Whether an administrator has listed settings that the database's functions change, in the table
+     * concordat.setting. Every branch must then save and restore those settings. This flag is never reset.
+     */
     volatile boolean listsSettings;
     /**
      * The participant name to use in reports, or null. It is queried after a failure in PostgreSQL, and taken from the
@@ -93,6 +103,9 @@ public final class Pool {
         }
     }
 
+    /**
+     * Returns whether the pool runs a hook that could, for example, select a tenant for each connection it hands out.
+     */
     public boolean mayChangeSessionAtCheckout() {
         return !declaredPlain && KnownPools.hasCheckoutHooks(dataSource);
     }
@@ -105,6 +118,7 @@ public final class Pool {
         return !known || KnownPools.hasCheckoutHooks(dataSource);
     }
 
+    /** Fails the run unless the connections are interchangeable, because a request uses just one of them. */
     public void checkUseInRun(RunState run) {
         if (!isPlain()) {
             throw run.refuse(

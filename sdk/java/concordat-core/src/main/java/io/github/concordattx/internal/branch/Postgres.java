@@ -31,13 +31,20 @@ import java.util.stream.Collectors;
  * in the {@code concordat} schema, such as begin_branch and keep_locks. The <em>opening statements</em>, BEGIN and the
  * call to begin_branch, are deferred too, and can share a round trip with the application's first statement (see {@link
  * BeginCarrier}).
+ *
+ * <p>Two kinds of session state need special care. The application's local transactions are savepoints, and a SET LOCAL
+ * survives the release of a savepoint, so routines save and restore such settings. Session-level advisory locks must
+ * last until the global commit, so routines transfer them to the prepared transaction.
  */
 final class Postgres extends Dialect {
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
-    /** The SQLSTATE that begin_branch raises when remember_settings must be called first. */
+    /**
+     * The SQLSTATE that begin_branch raises if an administrator has listed settings that the database's functions
+     * change. The branch must then begin again, and record their values first with remember_settings.
+     */
     private static final String LISTS_SETTINGS = "YC006";
 
     private static final String NO_SUCH_SAVEPOINT = "3B001";
@@ -47,6 +54,7 @@ final class Postgres extends Dialect {
      */
     private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
 
+    /** The number of bind parameters in the call to begin_branch. */
     private static final int BEGIN_PARAMETERS = 6;
 
     private record Begin(Isolation isolation, boolean independent) {}
@@ -71,11 +79,12 @@ final class Postgres extends Dialect {
     /** Whether the branch may have been prepared without passing the serializability check that follows. */
     private boolean awaitsValidation;
 
+    /** Whether an INSERT, UPDATE or DELETE has succeeded, so that the branch counts as a writer without a query. */
     private boolean changedRows;
     /**
-     * Whether settings must be saved and restored around local transactions. This is true if the database lists
-     * settings to compare, or once a statement changes a setting that must be restored. Until then, keep_settings is
-     * the only settings routine that the branch calls.
+     * Whether settings must be saved and restored around local transactions. Most branches change no settings and avoid
+     * this cost. Tracking starts with the first statement that needs it, or at the beginning of the branch if the
+     * database requires that; see {@link #LISTS_SETTINGS}.
      */
     private boolean tracksSettings;
     /** The queued SQL that reverts a committed local transaction's settings, or null. */
@@ -84,11 +93,14 @@ final class Postgres extends Dialect {
     private boolean mayLock;
     /** Whether any statement's SQL took or released a session lock. */
     private boolean usedSessionLocks;
-    /** The last result of the routine keep_locks. */
+    /** The advisory locks that are being kept for the global commit, as encoded by the keep_locks routine. */
     private String keptLocks = "";
     /** Whether a statement may have taken or released a session lock since the last call to keep_locks. */
     private boolean locksChanged;
-    /** The locks that a borrowed connection held before the branch began, or null until they are queried. */
+    /**
+     * The advisory locks that the connection held before the branch began, which must be left alone. This is empty for
+     * a connection from the pool. For one borrowed from the application, it is null until the locks are queried.
+     */
     private String exemptLocks;
 
     Postgres(Connection connection, Pool pool, RunState state) {
@@ -106,6 +118,8 @@ final class Postgres extends Dialect {
     boolean needsPrepare(boolean watched) throws SQLException {
         restoreIfDue(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
+        // If the branch will certainly be prepared, save a round trip by deriving its receipt from the connection's
+        // previous receipt. mark_branch validates the result.
         Connection physical = connection.unwrap(Connection.class);
         Receipt last = pool.lastReceipts.get(physical);
         if (last != null && (changedRows || state.terms.serializable())) {
@@ -113,6 +127,7 @@ final class Postgres extends Dialect {
             return true;
         }
 
+        // Otherwise ask the database. It returns a receipt, or NULL if the branch needs no prepare.
         String text = forgettingReceiptsOnError(() ->
                 query("SELECT concordat.name_branch(" + isPreparedEvenIfOnlyRead(watched) + ", " + mayLock + ")"));
         if (text != null) {
@@ -122,6 +137,10 @@ final class Postgres extends Dialect {
         return text != null;
     }
 
+    /**
+     * Writes the marker row that will prove a commit, and prepares the transaction. In a serializable run, a second,
+     * short transaction then checks the prepared branch for conflicts with other serializable branches.
+     */
     @Override
     void prepare(long watchedUntil) throws SQLException {
         String mark = "CALL concordat.mark_branch('" + receipt + "', " + watchedUntil + ")";
@@ -270,6 +289,8 @@ final class Postgres extends Dialect {
         }
         keepLocks(text); // If this queries the database, it also sends the opening statements.
 
+        // Normally, send the queued SQL now. Leave it for execute() only if the statement can share its round trip, and
+        // a branch has already begun successfully on this pool at this isolation level.
         boolean provenBeginIsDue = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation);
         if (!mayCarryBegin || !provenBeginIsDue || text.changesSettings()) {
             flush();
@@ -291,6 +312,7 @@ final class Postgres extends Dialect {
                 running.accept(combined);
                 combined.execute();
 
+                // Skip the results of the library's statements, to reach the result of the application's.
                 for (int i = 0; i < statements.size(); i++) {
                     combined.getMoreResults();
                 }
@@ -308,7 +330,10 @@ final class Postgres extends Dialect {
                 && ERRORS_OF_BEGIN.stream().anyMatch(String.valueOf(error.getSQLState())::startsWith);
     }
 
-    /** Applies even if the branch does not track settings, because mark_branch always checks role and search_path. */
+    /**
+     * Tells the database that the application changed these settings deliberately. This is needed even if the branch
+     * does not track settings, because mark_branch rejects any unannounced change of role or search_path.
+     */
     @Override
     public void keepSettings(SqlText text) {
         if (!text.sessionSettings().isEmpty()) {
@@ -317,8 +342,10 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Calls keep_locks before and after each statement that takes or releases a session lock, so that the lock lasts
-     * until the global commit.
+     * Makes session-level advisory locks last until the global commit. Suppose that a handler takes a lock, writes and
+     * unlocks. The next session to get the lock would not see the write, which is not committed yet. The keep_locks
+     * routine therefore acquires each lock a second time. It runs before and after every statement that takes or
+     * releases one.
      */
     private void keepLocks(SqlText text) throws SQLException {
         boolean changes = text.changesAdvisoryLocks();
@@ -413,6 +440,7 @@ final class Postgres extends Dialect {
 
     @Override
     public Work<Boolean, SQLException> watchWrites() {
+        // The next savepoint is nested inside those that mark the calls of a hold.
         int depth = callDepth + 1;
         return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::pg_catalog.text")
                 .equals("true");
@@ -484,6 +512,7 @@ final class Postgres extends Dialect {
         return statements;
     }
 
+    /** Sends the queued statements, preceded by the opening statements if necessary, and returns all result cells. */
     private List<String> flush() throws SQLException {
         List<String> statements = takePending();
         if (dueBegin != null) {
@@ -558,7 +587,7 @@ final class Postgres extends Dialect {
         statement.setLong(6, lockKey(state.terms.name()));
     }
 
-    /** Computes the same value as the lock_key routine, to take that work off the database. */
+    /** Hashes a run's name to its advisory lock key. The lock_key routine would otherwise do this in the database. */
     private static long lockKey(String run) {
         try {
             byte[] hash = MessageDigest.getInstance("SHA-256").digest(run.getBytes(StandardCharsets.UTF_8));

@@ -24,7 +24,8 @@ public final class Prepare {
     /**
      * Prepares the branch. Errors are recorded as failures of the run.
      *
-     * @param watched whether the outcome will be polled, in which case even a read-only branch is prepared
+     * @param watched whether a service will poll this branch to learn the outcome for its callbacks. If so, even a
+     *     read-only branch is prepared
      * @return the receipt, or null if the branch failed or had nothing to commit
      */
     public static Receipt prepare(Branch branch, boolean watched) {
@@ -36,6 +37,8 @@ public final class Prepare {
             } catch (ConcordatException e) {
                 Log.LOG.log(Level.DEBUG, "the prepare failed", e);
             }
+
+            // This does nothing to a prepared branch. Any other branch is ended, and gives up its connection.
             branch.rollback();
             return branch.receipt;
         });

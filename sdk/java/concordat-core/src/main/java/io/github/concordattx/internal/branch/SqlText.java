@@ -22,9 +22,11 @@ public record SqlText(
     /** A pseudo-setting that represents the session's default database in MariaDB and MySQL. */
     public static final String CATALOG = "catalog";
 
+    /** Effects that the SQL may have, and that need special handling in a branch. */
     public enum Trait {
         /** Begins or ends a transaction, or resets the session state that protects the branch. */
         CONTROL,
+        /** Uses PostgreSQL's LISTEN or NOTIFY, after which a transaction cannot be prepared. */
         NOTIFY,
         /** Takes a session lock that cannot be kept until the global commit. */
         SESSION_LOCK,
@@ -104,12 +106,14 @@ public record SqlText(
         return has(Form.ROW_CHANGE) && !has(Form.OTHER_COMMAND);
     }
 
+    /** Returns whether the SQL may change whether the session's later transactions are read-only. */
     public boolean mayChangeReadOnlyDefault() {
         return sessionSettings.contains("default_transaction_read_only")
                 || sessionSettings.contains(UNKNOWN)
                 || (has(Trait.SESSION) && localSettings.contains(UNKNOWN));
     }
 
+    /** Returns whether the SQL changes settings without reading or writing any table, as a simple SET does. */
     public boolean onlyChangesSettings() {
         return changesSettings() && !has(Trait.WRITE) && !has(Form.READS_TABLES);
     }

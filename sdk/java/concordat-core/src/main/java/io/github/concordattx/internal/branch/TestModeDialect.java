@@ -18,6 +18,7 @@ import java.util.Map;
 final class TestModeDialect extends Dialect {
     private final boolean inTestTransaction;
     private final Map<String, Savepoint> savepoints = new HashMap<>();
+    /** The savepoint at which the branch began inside the test's transaction, or null. */
     private Savepoint start;
     private Integer isolationToRestore;
     private int writes;
@@ -41,6 +42,7 @@ final class TestModeDialect extends Dialect {
         connection.setAutoCommit(false);
     }
 
+    /** Treats every branch as prepared, with a dummy receipt, so that it stays open until {@link #settle} is called. */
     @Override
     boolean needsPrepare(boolean watched) {
         receipt = new Receipt("test", state.id, state.terms.run(), "test");

@@ -29,6 +29,7 @@ public final class ClusterCoordinator implements Coordinator {
         this.tracing = tracing;
     }
 
+    /** Runs a transaction function, with all its retries, inside one tracing span. */
     @Override
     public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
         Report report = new Report(options.name());
@@ -40,6 +41,7 @@ public final class ClusterCoordinator implements Coordinator {
                 try {
                     return retry.run(options, function, report, trace);
                 } finally {
+                    // If the cluster has no record of a rollback, report it so that it appears in the console.
                     report.sendIfNews(cluster);
                 }
             });
@@ -50,6 +52,7 @@ public final class ClusterCoordinator implements Coordinator {
         }
     }
 
+    /** Submits a transaction that consists only of payloads, and returns each participant's result as JSON. */
     @Override
     public Result<Map<String, String>> submit(Options options, Map<String, String> payloads) {
         long deadline = Timers.now() + options.deadline();
@@ -59,6 +62,9 @@ public final class ClusterCoordinator implements Coordinator {
         ClusterClient.Tries tries =
                 cluster.submit(status, Run.submission(id, options.id() != null, status, payloads), deadline, false);
         ClusterClient.Reply reply = tries.last;
+
+        // The client may have sent the request several times. If any of those requests went unanswered, the transaction
+        // may have committed, whatever error the last one returned.
         if (reply.outcome() == Outcome.UNDECIDED && tries.unanswered) {
             throw UnknownOutcomes.unanswered(id, reply.toException(id));
         } else if (reply.outcome() != Outcome.COMMIT || reply.heuristic()) {

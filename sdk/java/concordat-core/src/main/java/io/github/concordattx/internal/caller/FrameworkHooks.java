@@ -20,10 +20,14 @@ public final class FrameworkHooks {
 
     private FrameworkHooks() {}
 
+    /** Returns why a framework cannot safely retry a transaction that starts on this thread, if there is a reason. */
     static Optional<String> obstacleToRetry() {
         return ALL.stream().flatMap(hook -> hook.obstacleToRetry().stream()).findFirst();
     }
 
+    /**
+     * Defers a callback until a framework's own transaction ends. Returns false if this thread has no such transaction.
+     */
     public static boolean followLocalTransaction(Consumer<Outcome> callback) {
         return ALL.stream().anyMatch(hook -> hook.followLocalTransaction(callback));
     }

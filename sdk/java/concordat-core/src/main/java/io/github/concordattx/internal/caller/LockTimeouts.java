@@ -17,6 +17,7 @@ import java.util.concurrent.ThreadLocalRandom;
  * survive.
  */
 final class LockTimeouts {
+    /** How long a name remains suspected of deadlocking, in milliseconds. */
     private static final long MEMORY = 10_000;
 
     /** A lock timeout. {@code patient} marks the long timeout, whose expiry suggests a deadlock. */
@@ -27,6 +28,7 @@ final class LockTimeouts {
 
     /** Chooses a lock timeout, given the run's timeout and the transaction's age across all runs, in milliseconds. */
     Choice choose(String name, boolean mayRetry, long timeout, long age) {
+        // Without a retry, a lock timeout fails the whole transaction, so wait for a large part of the run's time.
         if (!mayRetry) {
             return new Choice(random(0.25 * timeout, 0.5 * timeout), false);
         }
@@ -37,6 +39,7 @@ final class LockTimeouts {
         return new Choice(Math.min(random(1000, 1500), Math.max(1, timeout / 2)), true);
     }
 
+    /** Records a lock timeout. Short timeouts are expected to expire, so only a long one makes the name a suspect. */
     @SuppressWarnings("FutureReturnValueIgnored")
     void timedOut(String name, Choice choice) {
         if (choice.patient) {

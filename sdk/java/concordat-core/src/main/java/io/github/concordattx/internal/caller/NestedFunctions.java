@@ -10,6 +10,10 @@ import java.util.List;
 public final class NestedFunctions {
     private NestedFunctions() {}
 
+    /**
+     * Calls the function as part of the enclosing request. The run's id, use of holds and serializability were fixed
+     * when it began, so the run fails if the nested options require something else.
+     */
     public static <T, E extends Throwable> Result<T> join(Request request, Options options, Work<T, E> function)
             throws E {
         request.run.check();
@@ -35,6 +39,7 @@ public final class NestedFunctions {
         try {
             return new Result<>(function.call(), request.run.id, List.of(), false);
         } catch (Throwable e) {
+            // The function's partial work cannot be undone separately. Fail the run, in case the exception is caught.
             request.run.nestedFunctionFailed(e);
             throw e;
         }

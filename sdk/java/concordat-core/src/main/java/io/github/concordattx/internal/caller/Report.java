@@ -25,7 +25,9 @@ final class Report {
     private final String name;
     private final long start = Timers.now();
     private int runs;
+    /** The kind of the latest failure, such as DEADLOCK, or null. It is kept even if a retry commits. */
     private String failure;
+    /** The participant in which that failure occurred, or "". */
     private String participant = "";
 
     /** The latest run's id. Like {@code status} and {@code calls}, it is null before the first run. */
@@ -37,6 +39,7 @@ final class Report {
     private boolean isNews;
 
     Report(String name) {
+        // Truncate a long name at the front, because a qualified method name is most specific at its end.
         int excess = name.codePointCount(0, name.length()) - MAX_NAME;
         this.name = name.substring(name.offsetByCodePoints(0, Math.max(0, excess)));
     }
@@ -56,14 +59,17 @@ final class Report {
         set(cancelled ? "CANCELED" : kind, "", true);
     }
 
+    /** Records a run that the library or the cluster failed, and whether the cluster still needs to be told. */
     void runFailed(Request request, ConcordatException error) {
         if (error instanceof ConcordatException.Aborted aborted) {
+            // The cluster decided to abort, so it already has a record of the transaction.
             set(
                     aborted.code().equals("CONFLICT") ? Failure.Kind.OTHER_CONFLICT.name() : failure,
                     aborted.participant(),
                     false);
         } else if (error instanceof ConcordatException.UnknownOutcome unknown
                 && UnknownOutcomes.ONE_PHASE.equals(unknown.reason())) {
+            // The one-phase commit may have succeeded, so it must not be reported as a rollback.
             set("UNAVAILABLE", "", false);
         } else if (request.run.hasTimedOut()) {
             set("RUN_TIMEOUT", "", true);
@@ -72,6 +78,7 @@ final class Report {
             boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.run.wasUnavailable();
             set(isOutage ? "UNAVAILABLE" : kind.name(), request.run.failure().participant(), true);
         } else if (error instanceof ConcordatException.Conflict refused) {
+            // The run itself recorded no failure, so this conflict is the cluster's refusal to commit it.
             set(Failure.Kind.OTHER_CONFLICT.name(), refused.participant(), true);
         } else {
             boolean mayCommit = error instanceof ConcordatException.UnknownOutcome;
@@ -85,6 +92,7 @@ final class Report {
         isNews = news;
     }
 
+    /** Returns the summary that accompanies a commit request. */
     Map<String, Object> toJson() {
         String duration = formatDuration(Timers.now() - start);
         Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
@@ -95,6 +103,7 @@ final class Report {
         return fields;
     }
 
+    /** Returns the summary of a rollback, which also lists the run's most recent calls. */
     private Map<String, Object> toJsonWithCalls() {
         List<CallLog.Entry> all = calls.all();
         int omitted = Math.max(0, all.size() - MAX_CALLS);
@@ -119,6 +128,7 @@ final class Report {
      */
     void sendIfNews(ClusterClient cluster) {
         if (isNews) {
+            // After a cancellation, send the report in the background instead of keeping the application waiting.
             boolean cancelled =
                     failure.equals("CANCELED") || Thread.currentThread().isInterrupted();
             cluster.report(status, id, toJsonWithCalls(), !cancelled);

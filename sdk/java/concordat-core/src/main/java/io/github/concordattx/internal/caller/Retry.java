@@ -30,6 +30,7 @@ import java.util.concurrent.ThreadLocalRandom;
  */
 final class Retry {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
+    /** How often to retry after a SecondCall error, which means that a run opened two branches in one database. */
     private static final int MAX_REPEATED_CALLS = 3;
 
     private final ClusterClient cluster;
@@ -46,12 +47,15 @@ final class Retry {
     <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, Report report, Trace trace) throws E {
         long start = Timers.now();
         long deadline = start + options.deadline();
+
+        // A framework can veto retries, for example because a rollback would detach JPA entities loaded earlier.
         Optional<String> obstacle = FrameworkHooks.obstacleToRetry();
         int maxRetries = obstacle.isPresent() ? 0 : options.maxRetries();
         int repeatedCalls = 0;
         ConcordatException last = null;
 
         for (int retries = 0; ; retries++) {
+            // Find the leader before doing any work, so that the run takes no locks while the cluster cannot decide.
             ClusterClient.Status status;
             String id;
             try {
@@ -69,6 +73,7 @@ final class Retry {
                 throw last;
             }
 
+            // Each run starts with fresh state, and with a timeout that does not extend past the deadline.
             boolean mayRetry = retries < maxRetries;
             long timeout = Math.max(1, Math.min(options.timeout(), deadline - Timers.now()));
             LockTimeouts.Choice lockTimeout =
@@ -100,6 +105,8 @@ final class Retry {
                 }
             }
 
+            // The failure is transient. A lock timeout suggests a deadlock across databases, so later runs may be given
+            // a shorter one.
             if (request.run.failure() != null && request.run.failure().kind() == Failure.Kind.LOCK_TIMEOUT) {
                 lockTimeouts.timedOut(options.name(), lockTimeout);
             }
@@ -107,6 +114,8 @@ final class Retry {
                 continue;
             }
 
+            // No retry is possible, so choose the error to throw. If the run recorded no failure of its own, it got as
+            // far as the commit request.
             boolean failedAtSubmit = request.run.failure() == null;
             if (failedAtSubmit) {
                 // The cluster may have refused the run because another caller committed the same id.
@@ -150,7 +159,8 @@ final class Retry {
             try {
                 reply = cluster.check(chosenId, deadline);
             } catch (ConcordatException.ClusterError e) {
-                // ClusterError implies that nothing committed, which we cannot promise in these two cases.
+                // ClusterError implies that nothing committed. We cannot promise that if we have seen an undecided
+                // transaction with this id, or if the cluster says that one may have committed.
                 boolean mayCommit = seenUndecided || e.reason().equals("MAY_HAVE_COMMITTED");
                 throw mayCommit ? UnknownOutcomes.unanswered(chosenId, e) : e;
             }

@@ -45,14 +45,22 @@ final class Run {
     }
 
     private final ClusterClient cluster;
+    /** The cluster's status from before the run began, including its leader and log position. */
     private final ClusterClient.Status status;
     private final Request request;
     private final Report report;
+    /** Whether the application supplied the transaction id, as an idempotency key. */
     private final boolean chosenId;
     private final boolean allowsOnePhase;
     private final long deadline;
+    /** The receipts of the branches that the caller prepared in its own databases. */
     private List<Receipt> own = List.of();
+    /**
+     * The outcome to report to callbacks. It is ABORT until a commit is requested, and then UNDECIDED until the answer
+     * is known.
+     */
     private Outcome outcome = Outcome.ABORT;
+    /** Whether the run is committing directly in its only database, without the cluster. */
     private boolean inOnePhase;
 
     /** Creates a run. The deadline applies to the whole transaction, including retries. */
@@ -105,6 +113,7 @@ final class Run {
         }
     }
 
+    /** Calls the transaction function, and rolls back if it throws. */
     private <T, E extends Throwable> T work(Work<T, E> function) throws E, Failed {
         T value;
         try {
@@ -114,6 +123,8 @@ final class Run {
             request.run.checkTimeout();
             giveUp();
 
+            // The function may have wrapped a conflict in its own exception. Report the conflict, so that it is
+            // retried.
             if (request.run.failureOverrides(e)) {
                 throw failed(e);
             }
@@ -125,6 +136,7 @@ final class Run {
         return value;
     }
 
+    /** Prepares the services' holds and the caller's own branches, and rolls back if any of them fails. */
     private void prepare() throws Failed {
         try {
             own = request.prepare(null, false);
@@ -166,6 +178,7 @@ final class Run {
         return ofBranch.committed();
     }
 
+    /** Converts the run's recorded failure into an exception, and decides whether a retry may succeed. */
     private Failed failed(Throwable thrown) {
         Failure failure = request.run.failure();
         // A service found that the run had already used its database. If we know of no earlier call to that database, a
@@ -183,7 +196,8 @@ final class Run {
         settle(false);
         request.sender.dropHolds();
 
-        // A lost response may have left a branch that this caller does not know. The Release frees its locks.
+        // If a response was lost, a branch may be prepared although its receipt never arrived. The Release frees its
+        // locks.
         boolean mayHaveLeftBranches = request.hasCalled() || request.branches.haveTriedToPrepare();
         if (mayHaveLeftBranches) {
             release();
@@ -196,6 +210,7 @@ final class Run {
         return request.branches.settle(commit);
     }
 
+    /** Sends a Release, and returns the outcome that the cluster reports, or UNDECIDED if no answer arrives in time. */
     private Outcome release() {
         List<String> receipts = texts(all());
         Map<String, Object> body = describeRun(receipts.subList(0, Math.min(receipts.size(), Receipts.MAX)));
@@ -206,6 +221,7 @@ final class Run {
         return cluster.release(status, request.run.id, body);
     }
 
+    /** Returns the fields that identify the run in a Submit or Release. */
     private Map<String, Object> describeRun(List<String> receipts) {
         Map<String, Object> fields =
                 new HashMap<>(Map.of("run", request.run.terms.run(), "since", status.index(), "receipts", receipts));
@@ -217,13 +233,14 @@ final class Run {
     }
 
     /**
-     * Returns whether the Submit must identify this run. Receipts require that, and so does a chosen id: nothing else
-     * distinguishes this Submit from another one with the same id and payloads.
+     * Returns whether the Submit must identify this run. Receipts always belong to a specific run. A chosen id needs
+     * the run too, because another caller could submit the same id with the same payloads.
      */
     private boolean namesRun() {
         return chosenId || !all().isEmpty();
     }
 
+    /** Returns the receipts from the called services, followed by the caller's own. */
     private List<Receipt> all() {
         return Stream.concat(request.run.receipts.all().stream(), own.stream()).toList();
     }
@@ -234,6 +251,8 @@ final class Run {
         if (!hasReceipts && request.hasCalled()) {
             release(); // A failed call, even one made by a downstream service, may have left a branch behind.
         }
+
+        // A run that only read has nothing for the cluster to decide.
         if (!hasReceipts && request.effects.payloads().isEmpty()) {
             outcome = Outcome.COMMIT;
             return List.of();
@@ -252,6 +271,7 @@ final class Run {
             throw unknown(reply);
         }
         if (reply.outcome() == Outcome.COMMIT) {
+            // If the caller cannot commit one of its own branches, wait for the database's agent to do it.
             return settle(true) ? pending(reply) : awaitAll();
         }
 
@@ -263,6 +283,8 @@ final class Run {
             boolean retryable = !chosenId && reply.text("/reason/code").equals("CONFLICT");
             throw new Failed(error, retryable);
         }
+
+        // No request left this process, so the run cannot commit and it is safe to roll back.
         if (!tries.sent) {
             giveUp();
             throw new Failed(error, false);
@@ -286,7 +308,8 @@ final class Run {
             throw new Failed(UnknownOutcomes.unanswered(request.run.id, error), false);
         }
 
-        // Unless the Release returned ABORT, the outcome remains undecided for both callbacks and branches.
+        // The run has not committed. Unless the Release confirmed that with ABORT, the prepared branches are left to
+        // the agents, and callbacks receive UNDECIDED. The cluster's error says whether a new run may succeed.
         if (tries.last.action() != ClusterClient.NextAction.RETRY) {
             throw new Failed(error, false);
         }
@@ -298,7 +321,12 @@ final class Run {
         return new Failed(reply.toException(request.run.id), false);
     }
 
-    /** Waits until the agents have committed every branch of a committed run, so that the next read sees it (L7). */
+    /**
+     * Waits until the agents have committed every branch of a committed run, so that the next read sees its writes
+     * (L7). This repeats the Submit, which is idempotent, without reserving any branch for the caller.
+     *
+     * @return the participants that may not have applied the commit yet
+     */
     private List<String> awaitAll() throws Failed {
         ClusterClient.Reply reply = submit(all(), List.of(), Math.min(deadline, Timers.now() + 5000)).last;
         if (reply.heuristic()) {
@@ -311,6 +339,10 @@ final class Run {
                         .toList();
     }
 
+    /**
+     * Sends a Submit. The agents commit the branches in {@code receipts}, and the caller commits those in
+     * {@code ownReceipts}.
+     */
     private ClusterClient.Tries submit(List<Receipt> receipts, List<Receipt> ownReceipts, long until) {
         Map<String, Object> body = submission(request.run.id, chosenId, status, request.effects.payloads());
         if (namesRun()) {
@@ -321,6 +353,10 @@ final class Run {
         return cluster.submit(status, body, until, request.effects.payloads().isEmpty());
     }
 
+    /**
+     * Returns the fields that every Submit contains. The field {@code since} is a log position from before the first
+     * Submit, which the cluster needs in order to rule out that it has already executed and forgotten the id.
+     */
     static Map<String, Object> submission(
             String id, boolean chosen, ClusterClient.Status status, Map<String, String> payloads) {
         List<?> branches = payloads.entrySet().stream()

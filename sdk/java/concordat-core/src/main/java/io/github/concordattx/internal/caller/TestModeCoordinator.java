@@ -25,6 +25,9 @@ public final class TestModeCoordinator implements Coordinator {
     private static final long TIMEOUT = 3_600_000;
 
     private final Set<String> committed = ConcurrentHashMap.newKeySet();
+    /**
+     * Whether to roll back the first run of each retryable transaction, to expose side effects that a retry repeats.
+     */
     private volatile boolean forceRetry;
     /** Receives the participant name and JSON of each committed payload. */
     private final BiConsumer<String, String> payloads;
@@ -66,6 +69,7 @@ public final class TestModeCoordinator implements Coordinator {
         }
     }
 
+    /** Executes the function once. If {@code commit} is false, its work is rolled back even if it succeeds. */
     private <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, boolean commit) throws E {
         Terms terms = Terms.ofNewRun(id(options), TIMEOUT, options.timeout(), options.isSerializable());
         Request request = new Request(
@@ -86,12 +90,14 @@ public final class TestModeCoordinator implements Coordinator {
             }
             return new Result<>(value, request.run.id, List.of(), false);
         } finally {
+            // After a commit, the branches have already ended, and this rollback does nothing.
             request.end();
             request.branches.settle(false);
             request.complete(outcome);
         }
     }
 
+    /** Calls the function and applies the checks that precede a prepare. The database transactions stay open. */
     private <T, E extends Throwable> T prepare(Request request, Work<T, E> function) throws E {
         T value;
         try {

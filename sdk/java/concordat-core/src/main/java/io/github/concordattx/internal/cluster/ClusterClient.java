@@ -60,6 +60,7 @@ public final class ClusterClient {
     /** How long discovery keeps waiting for the leader after another usable node has responded. */
     private static final long LEADER_WAIT = 100;
 
+    /** How long a cached status is used before the nodes are queried again. */
     private static final long STATUS_LIFE = 10_000;
     private static final long TRY_TIMEOUT = 5000;
     private static final long MIN_TRY_TIMEOUT = 500;
@@ -68,6 +69,11 @@ public final class ClusterClient {
      * The status reported by a node that knows the leader.
      *
      * @param node the node's position in the list of URLs
+     * @param index a recent position in the cluster's log
+     * @param idPrefix the prefix that this client's transaction ids must have, or ""
+     * @param cluster the cluster's id and timeline. Requests carry it so that a different or restored cluster can
+     *     recognize that they were not meant for it
+     * @param term the Raft term
      * @param time when the status was requested
      */
     public record Status(int node, String index, String idPrefix, String cluster, String leader, long term, long time) {
@@ -191,6 +197,7 @@ public final class ClusterClient {
      */
     private record Message(String path, Json body, Map<String, String> traceHeaders) {}
 
+    /** An HTTP client, and the credentials from which it was built. */
     private record Connector(Credentials credentials, HttpClient http) {}
 
     /** The combined result of all tries of a request. */
@@ -207,8 +214,11 @@ public final class ClusterClient {
     private final Path caPath;
     private final String token;
     private final Tracing tracing;
+    /** Held during leader discovery, so that concurrent requests share one round of queries. */
     private final ReentrantLock search = new ReentrantLock();
+    /** The number of Submits that are being resent after an unanswered try. New runs wait until it drops to zero. */
     private final AtomicInteger unansweredSubmits = new AtomicInteger();
+    /** Interrupts tries that are stuck on a dead node or a former leader. */
     private final FailureDetector detector;
     /** Null until the first leader discovery, which precedes all other requests. */
     private volatile Connector connector;
@@ -216,6 +226,7 @@ public final class ClusterClient {
     /** The cached status, or null if the last discovery found no leader or a try has failed since. */
     private volatile Status status;
 
+    /** The error from the last discovery if every node returned one, and otherwise null. */
     private volatile Reply searchError;
 
     /** The node at which a try last failed, or -1. The next discovery avoids this node. */
@@ -257,6 +268,7 @@ public final class ClusterClient {
         }
     }
 
+    /** Returns whether resending cannot help, for example because a certificate is invalid. */
     private static boolean isFinal(Reply error) {
         for (Throwable e = error.cause; e != null; e = e.getCause()) {
             if (e instanceof CertificateException) {
@@ -277,6 +289,7 @@ public final class ClusterClient {
                 return null;
             }
             try {
+                // Skip the discovery if another thread completed one while this thread waited for the lock.
                 if (Objects.equals(status, known) || status == null) {
                     status = askAll(id, Math.min(deadline, Timers.now() + STATUS_TIMEOUT));
                 }
@@ -314,6 +327,7 @@ public final class ClusterClient {
             if (reply != null && reply.status != 200) {
                 errors.add(reply);
             } else if (reply != null) {
+                // Only the leader reports that it is ready. A follower can forward requests, so keep one as a fallback.
                 Status found = Status.of(next.getKey(), reply, time);
                 if (found != null && reply.isTrue("/ready") && found.node != avoided) {
                     return found;
@@ -454,6 +468,7 @@ public final class ClusterClient {
 
         try {
             for (long pause = 10; ; pause = nextPause(pause)) {
+                // A Release runs in the background, so its tries need not be shortened to meet the deadline.
                 long left = message.path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
                 long timeout = Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left));
                 Reply reply;

@@ -27,6 +27,7 @@ import javax.net.ssl.X509TrustManager;
 /** The PEM text of a client's certificates and key, and of the CAs that it trusts. Either may be empty. */
 record Credentials(String identity, String authorities) {
     private static final Pattern BLOCK = Pattern.compile("-----BEGIN ([A-Z ]+)-----([^-]*)-----END \\1-----");
+    /** The X.509 type code for a subject alternative name that is a URI. */
     private static final int URI_NAME = 6;
 
     /** Reads the files. Either path may be null. */
@@ -53,6 +54,8 @@ record Credentials(String identity, String authorities) {
         KeyManagerFactory keyManagers = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
         keyManagers.init(keys, password);
 
+        // Trust only CA certificates, because a combined file also contains the client's own certificate. If a combined
+        // file has no CA, or no file was given, fall back to the JVM's trust store.
         KeyStore trusted = emptyStore();
         for (X509Certificate certificate : certificates(authorities)) {
             if (certificate.getBasicConstraints() >= 0) {

@@ -23,10 +23,12 @@ final class FailureDetector {
     private static final int SILENT_AFTER = 10;
 
     private final ClusterClient cluster;
+    /** The requests that have become slow and are still in flight. */
     private final Set<Watch> waiting = new HashSet<>();
     /** For each URL, the number of probes sent since its last response. */
     private final int[] unanswered;
 
+    /** Whether a round of probes is scheduled. */
     private boolean running;
 
     FailureDetector(ClusterClient cluster, int nodes) {
@@ -65,6 +67,7 @@ final class FailureDetector {
         return watch;
     }
 
+    /** Marks a request as slow, and starts probing if necessary. */
     private synchronized void join(Watch watch) {
         if (watch.closed) {
             return;
@@ -96,6 +99,7 @@ final class FailureDetector {
         for (int i = 0; i < unanswered.length; i++) {
             int node = i;
             if (++unanswered[node] == SILENT_AFTER) {
+                // The pooled connections to this URL may be dead, so make later probes open new ones.
                 cluster.reconnect();
             }
             Timers.after(0, () -> learn(node, cluster.askStatus(node, ClusterClient.STATUS_TIMEOUT)));
@@ -131,6 +135,7 @@ final class FailureDetector {
      * has stopped answering probes.
      */
     private static String reasonToGiveUp(ClusterClient.Status old, ClusterClient.Status news, boolean silent) {
+        // A node of a different or restored cluster says nothing about this cluster's leader.
         if (!news.cluster().equals(old.cluster())) {
             return null;
         }

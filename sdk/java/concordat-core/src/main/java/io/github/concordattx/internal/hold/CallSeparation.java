@@ -13,13 +13,18 @@ import java.util.concurrent.Semaphore;
 
 /**
  * Isolates the calls that share a held branch, which is a database transaction that stays open across several calls to
- * a service. Each call starts with a savepoint, so it can be rolled back without losing earlier calls. Session state,
- * such as a tenant or role, is restored between calls. The {@link Hold} numbers its calls, and refers to each as a
- * <em>step</em>.
+ * a service. Each call starts with a savepoint, so it can be rolled back without losing earlier calls. The {@link Hold}
+ * numbers its calls from 0, and refers to each as a <em>step</em>.
  *
- * <p>This class also guards against one kind of lost update. Suppose that a handler runs SELECT FOR UPDATE and then
- * rolls back its local transaction. PostgreSQL releases the row lock, although the caller expects it to last. Unless
- * the isolation level prevents lost updates, a write in a later call then fails the run.
+ * <p>Without a hold, each call would get a fresh connection from the pool. A call therefore must not inherit session
+ * state, such as a tenant or role. The library restores that state between calls, and this class fails the run where
+ * restoring is impossible.
+ *
+ * <p>This class also guards against a lost update caused by <em>lost locks</em>. Suppose that one call reads a balance
+ * with SELECT FOR UPDATE, and its handler then rolls back its local transaction. PostgreSQL releases the row lock, so
+ * another transaction can change the balance. The caller still believes that the row is locked, and its next call would
+ * overwrite that change. Unless the isolation level prevents lost updates, a write in a later call therefore fails the
+ * run.
  *
  * <p>One instance moves with the connection from each call's {@link HeldBranch} to the next. All methods require that
  * branch's lock.
@@ -41,15 +46,20 @@ final class CallSeparation implements CallBoundary {
     /** The steps whose row locks were released by a local rollback, although the caller still relies on them. */
     private final List<Integer> stepsWithLostLocks = new ArrayList<>();
 
-    // State of the current call
+    /** The number of the current call. This field and the fields below it describe that call. */
     private int step;
+    /** Whether the call took over its connection from an earlier call, instead of acquiring it from the pool. */
     private boolean inheritsConnection;
+    /** Whether the call has executed a statement, and has therefore set its savepoint. */
     private boolean hasStatement;
+    /** Whether a statement looked like a write or failed, so that there is no need to ask the database about writes. */
     private boolean wrote;
     /** Whether the call has sent a statement since the database last confirmed that it had not written. */
     private boolean mayHaveWritten;
 
+    /** Whether the call leaves behind a session change that cannot be restored. Once set, this stays set. */
     private boolean leavesSession;
+    /** Asks the database whether anything was written since the call's savepoint. Null if no check will be needed. */
     private Work<Boolean, SQLException> writeProbe;
 
     CallSeparation(Hold hold) {
@@ -57,6 +67,7 @@ final class CallSeparation implements CallBoundary {
         step = hold.stepCount();
     }
 
+    /** Resets the per-call state when the hold's next call takes over the branch. */
     void nextCall() {
         step = hold.stepCount();
         inheritsConnection = true;
@@ -74,6 +85,8 @@ final class CallSeparation implements CallBoundary {
     /** Fails the run if this call could inherit an earlier call's tenant or role. */
     @Override
     public void checkSession(Branch branch, Handle handle) {
+        // Code that ran before the request joined, such as a filter, has changed a setting on the application's own
+        // connection. A held branch uses a different connection, which lacks that setting.
         if (handle.hasSettings()) {
             throw branch.run.refuse(
                     Holder.cannotHold("it uses a connection whose session was changed before the request joined the"
@@ -95,11 +108,13 @@ final class CallSeparation implements CallBoundary {
         }
     }
 
+    /** Returns the semaphore that limits how many of the pool's connections can be held between calls. */
     @Override
     public Semaphore places(Branch branch) {
         return hold.owner.placesIn(branch.pool.dataSource, branch.run);
     }
 
+    /** Rejects a write after lost locks. Any error in the library's own SQL for the savepoint also fails the run. */
     @Override
     public void beforeStatement(Branch branch, SqlText text) {
         if (text.mayChangeRows() && followsLostLocks()) {
@@ -108,6 +123,7 @@ final class CallSeparation implements CallBoundary {
         branch.ownRun(() -> noteStatement(branch.dialect(), text));
     }
 
+    /** Records what a statement may change. Before the call's first statement, this also sets the call's savepoint. */
     private void noteStatement(Dialect dialect, SqlText text) throws SQLException {
         mayHaveWritten = true;
         wrote |= text.has(SqlText.Trait.WRITE);
@@ -126,7 +142,8 @@ final class CallSeparation implements CallBoundary {
 
     /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // The probe detects writes within the next savepoint, so create it before setting that savepoint.
+        // If the first statement is visibly a write, only the check for lost locks still needs the probe. The probe
+        // detects writes within the next savepoint, so create it before setting that savepoint.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }
@@ -135,7 +152,7 @@ final class CallSeparation implements CallBoundary {
     void rollBackCall(Dialect dialect) throws SQLException {
         dialect.rollbackTo(savepoint(step));
 
-        // The caller knows that this call has failed, so it does not count on its locks.
+        // The caller knows that this call has failed, and does not expect the call's locks to last.
         stepsWithLostLocks.removeIf(other -> other == step);
     }
 
@@ -152,6 +169,7 @@ final class CallSeparation implements CallBoundary {
         }
     }
 
+    /** Returns whether an earlier call lost its row locks, so that the current call must not write. */
     private boolean followsLostLocks() {
         return stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step);
     }
@@ -168,6 +186,7 @@ final class CallSeparation implements CallBoundary {
         leavesSession = true;
     }
 
+    /** Returns whether the current call has written. If its SQL does not show that, this asks the database. */
     boolean callHasWritten() throws SQLException {
         mayHaveWritten = wrote || (writeProbe != null && writeProbe.call());
         return mayHaveWritten;
@@ -179,8 +198,12 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Rolls back everything after the first {@code steps} steps. The branch keeps its snapshot even if a discarded step
-     * established it: an intermediate service may have turned that step's reads into a 404 that the caller relies on.
+     * Rolls back everything after the first {@code steps} steps, because the caller has not acknowledged the later
+     * ones.
+     *
+     * <p>This rolls back to a savepoint, and never restarts the database transaction, so that the branch keeps its
+     * snapshot. The caller may depend on that snapshot even if a discarded step established it. For example, a service
+     * between the caller and this one may have answered 404 because of what the step read.
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);

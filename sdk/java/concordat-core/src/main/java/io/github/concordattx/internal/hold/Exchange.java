@@ -34,9 +34,12 @@ import java.util.stream.Stream;
  * cases the handler has not run, so resending is safe.
  */
 public final class Exchange<R> {
+    /** The header that names the run. A load balancer can hash it to send all of a run's calls to one replica. */
     private static final String RUN = "Concordat-Run";
     private static final int MAX_MISSES = 256;
+    /** The number of misses after which each resend is delayed by up to 2 ms. */
     private static final int MISSES_BEFORE_PAUSES = 32;
+    /** How many misses in a row at one replica, or busy answers, it takes to stop using pooled connections. */
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
     /** The number of consecutive connection failures after which the whole service is considered down. */
     private static final int MAX_CONNECT_FAILURES = 16;
@@ -83,12 +86,16 @@ public final class Exchange<R> {
     private final Target target;
     private final Transport<R> transport;
     private final long deadline;
+    /** When to stop resending to a busy service, which is halfway to the deadline. */
     private final long busyDeadline;
 
     private int misses;
+    /** The latest "elsewhere" answer. It includes the id of the replica that sent it. */
     private String lastMiss = "";
+    /** The number of consecutive misses at that replica. */
     private int missesInARow;
     private int busyAnswers;
+    /** Whether to ask the transport for a new connection, which the load balancer may route to another replica. */
     private boolean newConnections;
 
     /** Creates an exchange that gives up after {@code timeout} milliseconds. */
@@ -132,6 +139,8 @@ public final class Exchange<R> {
      */
     private Answer<R> sendUntilConnected(Collection<Ticket> tickets, SignedHeader.End end) throws IOException {
         boolean hasHold = sender.tickets.areUsed() && !tickets.isEmpty();
+
+        // Spend at most half of the remaining time on connection failures.
         long giveUpAt = (Timers.now() + deadline) / 2;
 
         for (int tries = 1; ; tries++) {
@@ -148,8 +157,12 @@ public final class Exchange<R> {
         }
     }
 
+    /** Signs and sends one request, and verifies the signature of its response. */
     private Answer<R> sendOnce(Collection<Ticket> tickets, SignedHeader.End end) throws IOException {
         SignedHeader header = sender.sign(target.method(), sender.tickets.areUsed() ? List.copyOf(tickets) : null, end);
+
+        // A redirect response can carry receipts, which are lost if the HTTP client follows the redirect by itself.
+        // Tell the service not to redirect such a client.
         if (transport.mayFollowRedirects()) {
             header = header.withNoRedirect(target.method());
         }
@@ -194,6 +207,11 @@ public final class Exchange<R> {
                 (status, received) -> isInternal(header, status, received));
     }
 
+    /**
+     * Returns whether the library will consume a response itself: by resending the request, following a redirect or
+     * throwing an exception, or because the request ends a hold. The transport must keep such a response away from the
+     * application's body decoder.
+     */
     private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
         ResponseHeader header = verify(sent, status, received);
         boolean becomesException = header.value().equals(ResponseHeader.REFUSED)
@@ -202,6 +220,7 @@ public final class Exchange<R> {
         return sent.end() != null || becomesException || isFollowed || isMiss(status, header) || isBusy(status, header);
     }
 
+    /** Returns the response's receipts header, or {@link ResponseHeader#MISSING} if it has none that can be trusted. */
     private static ResponseHeader verify(SignedHeader sent, int status, Transport.Headers received) {
         List<String> values = received.values(ResponseHeader.HEADER);
 
@@ -246,6 +265,7 @@ public final class Exchange<R> {
         return status == 429 && header.value().equals(ResponseHeader.BUSY);
     }
 
+    /** Counts a miss and gets ready to resend, or throws if the search for the holder has taken too long. */
     private void afterMiss(String replica) throws IOException, NotAccepted {
         misses++;
         if (misses >= MAX_MISSES || Timers.now() >= deadline) {
@@ -265,6 +285,7 @@ public final class Exchange<R> {
         pause(misses >= MISSES_BEFORE_PAUSES ? ThreadLocalRandom.current().nextLong(3) : 0);
     }
 
+    /** Backs off exponentially after a busy answer, or throws if the service has been busy for too long. */
     private void afterBusy() throws IOException, NotAccepted {
         if (Timers.now() >= busyDeadline) {
             throw new NotAccepted(Failure.conflict(

@@ -12,15 +12,22 @@ import java.sql.SQLException;
  * One call's view of a held branch, which is a database transaction that a service keeps open across the calls of a
  * run. When the call ends, its work is kept or rolled back, and the connection passes to a new instance for the next
  * call.
+ *
+ * <p>For example, a caller creates an order and then adds a line to it. The first call ends with {@link #keepCall}, or
+ * with {@link #undoCall} if its handler failed. {@link #park} then leaves the connection idle, with its transaction
+ * still open. When the second call arrives, {@link #handOver} gives it the connection.
  */
 public final class HeldBranch {
-    /** Adds a branch in a pool to the call's request. */
+    /** Registers a new branch for the given pool with the request that serves the call. */
     public interface Opener {
         LocalBranch open(Pool pool, CallBoundary calls);
     }
 
+    /** Manages the handler's local transactions, which become savepoints in the branch. */
     public final LocalBranch local;
+    /** The database transaction. Its {@code own} and {@code ownRun} execute library SQL, and fail the run on error. */
     public final Branch branch;
+    /** Keeps one savepoint per call, so that a call can be rolled back separately. All calls share this object. */
     private final CallSeparation calls;
 
     /** Begins a branch in a pool that the hold has not used yet. */
@@ -39,11 +46,18 @@ public final class HeldBranch {
         return branch.locked(() -> branch.isUsable() && branch.own(calls::callHasWritten));
     }
 
-    /** Ends a successful call and keeps its work. See {@link LocalBranch#endWork} for the parameters. */
+    /**
+     * Ends a successful call and keeps its work.
+     *
+     * @param watched whether the service will poll this branch for the outcome, in order to run callbacks
+     * @param early whether the handler is still running, for example because it flushed its response
+     */
     public void keepCall(boolean watched, boolean early) {
         branch.lockedRun(() -> {
             local.endWork(watched, early);
             if (branch.isUsable()) {
+                // If an earlier call locked rows and then released them by a local rollback, a write in this call could
+                // be a lost update. Fail the run in that case.
                 branch.ownRun(() -> calls.checkLostLocksAfterCall(branch));
             }
         });
@@ -53,6 +67,7 @@ public final class HeldBranch {
     public void undoCall() {
         branch.cancelStatement();
         branch.lockedRun(() -> {
+            // A call that only read has nothing to undo.
             if (!callHasWritten()) {
                 local.endWork(false, false);
                 return;
@@ -74,6 +89,7 @@ public final class HeldBranch {
      */
     void rewind(int steps) {
         branch.lockedRun(() -> {
+            // The dialect is null if the branch has already given up its connection, for example after a timeout.
             if (branch.dialect() != null) {
                 branch.ownRun(() -> calls.rewind(branch.dialect(), steps));
             }
@@ -87,6 +103,8 @@ public final class HeldBranch {
                 return false;
             }
 
+            // Clean up as a pool would when a connection is returned. If the call changed settings, also remember that
+            // the connection must be discarded when the hold ends.
             calls.endCall(local.haveTouchedSettings());
             local.closeStatements();
             if (calls.hasStatement()) {
@@ -96,10 +114,14 @@ public final class HeldBranch {
         });
     }
 
-    /** Transfers the connection to the hold's next call, out of reach of objects that the previous handler retained. */
+    /**
+     * Transfers the connection to the hold's next call, and returns that call's view of the branch. Any JDBC objects
+     * that the previous handler retained still refer to this instance, so they cannot interfere with the next call.
+     */
     HeldBranch handOver(RunState next, Opener opener) {
         return branch.locked(() -> {
             if (branch.dialect() == null) {
+                // The branch was rolled back between the calls, and has no connection left.
                 throw next.fail(Hold.lost());
             }
 

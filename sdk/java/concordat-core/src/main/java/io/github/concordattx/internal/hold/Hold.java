@@ -18,27 +18,39 @@ import java.util.concurrent.Future;
  * <p>A service cannot know whether its response reached the caller. Each call is therefore recorded as a <em>step</em>
  * and answered with a <em>ticket</em>, a token that names that step. The next request presents the last ticket that the
  * caller received, and any later steps are rolled back (H3).
+ *
+ * <p>For example, a caller creates an order and receives ticket 1. It then adds a line, but the response with ticket 2
+ * is lost. The caller repeats the call with ticket 1, so the hold undoes the second step before the handler runs again,
+ * and the line is added only once.
+ *
+ * <p>A hold serves one call at a time, from {@link #begin} or {@link #resume} until {@link #keep}. It ends when the
+ * caller asks for the work to be prepared, or when it is <em>dropped</em>, that is, rolled back.
  */
 public final class Hold {
     private static final int MAX_STEPS = 256;
+    /** The interval between runs of {@link #check}, in milliseconds. */
     private static final long CHECK_INTERVAL = 1000;
 
     /** A completed call. {@code call} retains its callbacks and the holds that it began in other services. */
     private record Step(Ticket ticket, HeldCall call) {}
 
+    /** The registry of this service's holds. */
     final Holder owner;
     private final String run;
     private final long deadline;
 
     // The following fields are guarded by this object's monitor, which is never held while using a connection.
     private final List<Step> steps = new ArrayList<>();
+    /** Every ticket that this hold has returned, including the tickets of steps that were later rolled back. */
     private final Set<Ticket> issued = new HashSet<>();
+    /** The open branches, as the last completed call left them. */
     private List<HeldBranch> branches = List.of();
     /** The call being served, or null between calls. */
     private HeldCall active;
     /** Whether {@link #check} is pinging the connections. The next call must wait until it finishes. */
     private boolean checking;
 
+    /** Whether the hold was dropped or is being prepared. Either way, it accepts no more calls. */
     private boolean ended;
     private Future<?> nextCheck;
 
@@ -83,6 +95,8 @@ public final class Hold {
             active = call;
             call.enter(this);
 
+            // Keep the steps up to and including the ticket's. If the ticket's own step is gone, a request with an
+            // older ticket has rolled back work that this call depends on.
             counting = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
             if (counting == 0) {
                 throw call.run.fail(Failure.lostHold(
@@ -99,6 +113,7 @@ public final class Hold {
         call.run.check();
     }
 
+    /** Waits until neither another call nor the periodic check is using the connections. */
     private synchronized void awaitTurn(HeldCall call) {
         try {
             while (!ended && (active != null || checking)) {
@@ -115,19 +130,21 @@ public final class Hold {
         }
     }
 
+    /** Returns the failure for a request whose hold no longer exists. It is a conflict, so the run can be retried. */
     public static Failure lost() {
         return Failure.lostHold("it has ended by a rollback, its timeout or a broken connection", null);
     }
 
     /** Ends a call and records it as a step. Returns the step's ticket, or null if there is nothing to hold. */
     public Ticket keep(HeldCall call) {
+        // Leave the branches idle for the next call. A branch that executed no statement returns its connection.
         List<HeldBranch> open =
                 call.branches().stream().filter(HeldBranch::park).toList();
 
         Ticket ticket = null;
         synchronized (this) {
-            // A concurrent drop may not have failed this request yet. If the request succeeded without a ticket, the
-            // run would commit without its work.
+            // Another thread may have dropped the hold without having failed this request yet. If the request succeeded
+            // without a ticket, the run would commit without its work.
             if (ended) {
                 call.run.checkTimeoutOf(deadline);
                 throw call.run.fail(lost());
@@ -136,6 +153,8 @@ public final class Hold {
                 throw call.run.refuse("a transaction can call one service at most " + MAX_STEPS + " times");
             }
 
+            // Even a service without open branches needs a hold if it began holds in other services, because it must
+            // forward the caller's request to prepare.
             boolean hasSomethingToHold = !open.isEmpty()
                     || !steps.isEmpty()
                     || !call.sender.tickets.begun().isEmpty();
@@ -149,6 +168,7 @@ public final class Hold {
         return ticket;
     }
 
+    /** Lets the next call proceed, or drops the hold if its first call left nothing to keep. */
     private void leave(List<HeldBranch> open) {
         boolean isEmpty;
         synchronized (this) {
@@ -172,6 +192,7 @@ public final class Hold {
             throw call.run.fail(lost());
         }
 
+        // The preparing request takes over each step's callbacks, and the holds that the step began in other services.
         for (Step step : removeSteps(0)) {
             call.callbacks.inherit().accept(step.call.callbacks.take().get());
             call.sender.tickets.addBegun(step.call.sender.tickets.takeOpenHolds());
@@ -187,8 +208,12 @@ public final class Hold {
     }
 
     /**
-     * Rolls back the hold at the sender's request. The run may continue, so the response lists the databases in which a
-     * later write could cause a lost update, because this hold or its downstream holds had read them.
+     * Rolls back the hold at the sender's request, and returns the response header.
+     *
+     * <p>The run may continue, and may base a write on something that this hold read. The isolation level no longer
+     * protects that write from a lost update, because the reading transaction has ended. The header therefore lists the
+     * databases that this hold and its downstream holds read at such a level, and the sender fails the run if it later
+     * writes to one of them. If the list may be incomplete, the header reports a lost hold instead.
      */
     public ResponseHeader dropAndReportReads() {
         // If a call is still running, it is aborted without reporting its reads, so the list would be incomplete.
@@ -230,6 +255,7 @@ public final class Hold {
             notifyAll();
         }
 
+        // Abort the call in progress. Check the deadline first, so that an expired hold is reported as a timeout.
         if (running != null) {
             running.run.checkTimeoutOf(deadline);
             running.run.fail(lost());
@@ -239,6 +265,7 @@ public final class Hold {
         return forgotten;
     }
 
+    /** Removes and returns the steps from index {@code first} onward. */
     private synchronized List<Step> removeSteps(int first) {
         List<Step> later = steps.subList(first, steps.size());
         List<Step> removed = List.copyOf(later);
@@ -246,6 +273,10 @@ public final class Hold {
         return removed;
     }
 
+    /**
+     * Undoes what discarded steps did outside this service's databases. It drops the holds that they began in other
+     * services, and tells their callbacks about the rollback.
+     */
     private static void forget(List<Step> forgotten) {
         if (forgotten.isEmpty()) {
             return;

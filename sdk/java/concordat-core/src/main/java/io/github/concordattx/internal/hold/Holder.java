@@ -24,6 +24,7 @@ import javax.sql.DataSource;
  * thread. When no thread is free, the service answers "busy" and the sender tries again.
  */
 public final class Holder {
+    /** The default number of held connections for a pool whose size is unlimited or unknown. */
     private static final int LIMIT_OF_UNBOUNDED_POOL = 8;
 
     /** Distinguishes this holder from other replicas of the service, and from other services with the same name. */
@@ -32,10 +33,14 @@ public final class Holder {
     public final String name;
 
     private final Integer maxHolds;
+    /** The number of requests that the server can handle concurrently. */
     private final int threads;
     private final Set<Hold> open = ConcurrentHashMap.newKeySet();
+    /** One semaphore per pool. A branch needs a permit for as long as it holds one of the pool's connections. */
     private final Map<DataSource, Semaphore> places = Collections.synchronizedMap(new WeakHashMap<>());
+    /** The number of transactional requests in progress that do not use a hold. Each occupies a thread. */
     private int requestsWithoutHold;
+    /** Whether a graceful shutdown has begun, so that no new hold may be opened. */
     private boolean stopping;
 
     /** Creates a holder. If {@code maxHolds} is null, each pool's limit is derived from its size. */
@@ -45,6 +50,7 @@ public final class Holder {
         this.threads = threads;
     }
 
+    /** Returns whether the configuration disables holds. */
     public boolean areTurnedOff() {
         return maxHolds != null && maxHolds == 0;
     }
@@ -65,10 +71,12 @@ public final class Holder {
         return "this service cannot hold, because " + reason;
     }
 
+    /** Creates the token with which a caller reaches its hold again. It names this replica and one call. */
     Ticket newTicket() {
         return new Ticket(name, id + "." + Names.random(16));
     }
 
+    /** Returns the run's hold that issued the ticket, if that hold is still open in this process. */
     public Optional<Hold> find(Terms terms, Ticket ticket) {
         return open.stream().filter(hold -> hold.answersTo(terms, ticket)).findAny();
     }
@@ -100,6 +108,7 @@ public final class Holder {
 
     /** Admits a transactional request that has no hold here. Returns false if the sender must try again. */
     public synchronized boolean tryEnterWithoutHold() {
+        // While there are no holds, no thread needs to be reserved.
         boolean admitted = open.isEmpty() || hasFreeThread();
         if (admitted) {
             requestsWithoutHold++;
@@ -129,6 +138,7 @@ public final class Holder {
         stopping = on;
     }
 
+    /** Waits up to the given time for all holds to end. */
     public synchronized void awaitEnd(long millis) {
         long deadline = Timers.now() + millis;
         try {
@@ -140,6 +150,7 @@ public final class Holder {
         }
     }
 
+    /** Rolls back all open holds. */
     public void dropAll() {
         open.forEach(Hold::drop);
     }

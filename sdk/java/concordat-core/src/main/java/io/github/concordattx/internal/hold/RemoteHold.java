@@ -22,13 +22,20 @@ import java.util.concurrent.TimeUnit;
  * <p>The service keeps its branch open, and has returned a {@link Ticket} that identifies the hold. This request must
  * eventually send the ticket back, asking the service either to prepare the work or to <em>drop</em> it, that is, roll
  * it back (H5). It reuses the original call's URL, credentials and client, so that it goes through the same gateways.
+ *
+ * @param ticket the first ticket that the service returned
+ * @param target the URL and headers of the call that began the hold
+ * @param transport the client that sent that call
  */
 public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
+    /** How long to wait for a best-effort rollback, in milliseconds. */
     private static final long DROP_WAIT = 1000;
 
     /** Asks the service to prepare the hold and collects its receipts. Errors are recorded as failures of the run. */
     void prepare(Sender sender) {
         try {
+            // Send the latest ticket of every service, because this service must in turn prepare the holds that it
+            // began.
             Exchange.Answer<?> answer =
                     send(sender, sender.tickets.latest().values(), SignedHeader.End.PREPARE, sender.run.timeLeft() + 1);
             takeReceipts(sender, answer);
@@ -42,6 +49,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
+    /** Adds the receipts from the response to the run, or fails the run if the service did not prepare. */
     private void takeReceipts(Sender sender, Exchange.Answer<?> answer) {
         Failure failure = answer.failure(sender);
         Optional<List<Receipt>> receipts = answer.header().receipts(sender.run.terms);
@@ -50,6 +58,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         if (failure != null) {
             sender.run.fail(failure);
         } else if (receipts.isPresent() && status < 400) {
+            // A service confirms that it has prepared by replacing its ticket with "done".
             sender.run.receipts.addAll(receipts.get());
             sender.tickets.update(answer.header().tickets());
             sender.requireDone(ticket.service());
@@ -58,6 +67,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
                         + " has prepared its work without confirming that it is serializable; upgrade its library");
             }
         } else if (status >= 500) {
+            // The service or a gateway is unavailable. A lost hold is a conflict, so the run can be retried.
             sender.run.fail(Failure.lostHold(answer.source() + " to the request to prepare", null));
         } else {
             sender.run.refuse("the request to prepare has not reached the library (" + answer.source()
@@ -85,8 +95,12 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     }
 
     /**
-     * Rolls back the hold, and records which databases it had read, so that a later write to them cannot cause a lost
-     * update. The run fails if the service does not confirm, because those databases are then unknown.
+     * Rolls back the hold in a run that will continue.
+     *
+     * <p>The application may still act on what the hold read. If it read a balance and then wrote the new balance in
+     * another database transaction, it could overwrite a concurrent update. The service therefore reports which
+     * databases are at risk, and a later write to one of them fails the run. If the service does not answer, those
+     * databases are unknown, so the run fails immediately.
      */
     public void dropAndLearnReads(Sender sender) {
         long timeout = sender.run.failure() == null ? sender.run.timeLeft() + 1 : DROP_WAIT;
@@ -100,7 +114,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         try {
             Exchange.Answer<?> answer = send(sender, List.of(ticket), SignedHeader.End.DROP, timeout);
 
-            // A failed run cannot write anymore, and recording the reads could make them look like the cause.
+            // Skip this if the run has already failed. It cannot write anymore, and an error about a possible lost
+            // update could mask the real failure.
             if (sender.run.failure() == null) {
                 sender.run.receipts.addProtectedReads(answer.header().reads());
             }
@@ -112,6 +127,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
+    /** Sends the OPTIONS request that ends the hold, and resends it until it reaches the replica that has the hold. */
     private Exchange.Answer<?> send(Sender sender, Collection<Ticket> tickets, SignedHeader.End end, long timeout)
             throws Exception {
         Target options = target.toEndOfHold();

@@ -28,6 +28,7 @@ public final class Sender {
         this.trace = trace;
     }
 
+    /** Fails the run if no signing key is configured. */
     public void checkKey() {
         if (keys.isEmpty()) {
             throw run.refuse(
@@ -35,6 +36,12 @@ public final class Sender {
         }
     }
 
+    /**
+     * Creates the signed transaction header for one request. Its timeout is the run's remaining time.
+     *
+     * @param sent the tickets to include, or null if the request does not ask for a hold
+     * @param end whether the service should prepare or roll back its hold, or null for an application call
+     */
     public SignedHeader sign(String method, List<Ticket> sent, SignedHeader.End end) {
         return Signing.sign(method, run.terms.limit(run.timeLeft()), sent, end, keys.first());
     }
@@ -47,12 +54,14 @@ public final class Sender {
             }
         }
 
-        // Each service ends the holds that it began, so only the caller can verify that every hold was prepared.
+        // If the caller calls A and A calls B, the caller asks only A to prepare, and A asks B. A service may know of
+        // holds that another request will prepare later, so only the caller can require that all of them are prepared.
         if (run.role == RunState.Role.CALLER) {
             tickets.latest().keySet().forEach(this::requireDone);
         }
     }
 
+    /** Fails the run unless the service has confirmed that it prepared its hold. */
     void requireDone(String service) {
         if (!tickets.isDone(service)) {
             run.failUnlessFailed(
@@ -69,13 +78,15 @@ public final class Sender {
     }
 
     /**
-     * Like {@link #dropHolds}, for a run that continues. Each service must report which databases it had read, so that
-     * a later write cannot cause a lost update. Otherwise the run fails.
+     * Like {@link #dropHolds}, for a run that continues. The application could base a write on what a hold read, and
+     * that write would no longer be protected from lost updates. Each service must therefore report the databases at
+     * risk, so that such a write can be rejected. If a service does not, the run fails.
      */
     public void dropHoldsAndLearnReads() {
         tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));
     }
 
+    /** Fails the run if too many services have holds. Each of them adds a ticket to the header of every call. */
     public void checkTicketCount(int count) {
         if (count > Ticket.MAX_IN_RUN) {
             throw run.refuse(

@@ -22,13 +22,22 @@ import java.util.concurrent.TimeUnit;
  * <p>A service that keeps its branch open between calls returns a <em>ticket</em>, a token that identifies the hold and
  * its latest call. Any service in the run may call that service next, so tickets travel in both directions: a request
  * sends the latest ticket of every service with each call, and passes new tickets back in its own response.
+ *
+ * <p>For example, the caller calls Orders, which calls Stock. Orders responds with the tickets of both services. If the
+ * caller then calls Stock directly, Stock's ticket leads to the branch that is already open. Orders began that hold,
+ * and remains responsible for asking Stock to prepare or roll back.
  */
 public final class Tickets {
+    /** Whether the request uses holds and, if not, why. */
     public final Holding holding;
 
+    /** Held for the duration of each outgoing call; see {@link #inTurn}. */
     private final Semaphore turn = new Semaphore(1, true);
+    /** The newest known ticket of each service, by service name. */
     private final Map<String, Ticket> latest = new LinkedHashMap<>();
+    /** The services whose tickets changed during this request. */
     private final Set<String> changed = new LinkedHashSet<>();
+    /** The holds that this request's calls began, and that it must therefore end. */
     private final List<RemoteHold> begun = new ArrayList<>();
     private final boolean followsHeldCalls;
 
@@ -50,12 +59,14 @@ public final class Tickets {
         latest.put(service, new Ticket(service, Ticket.BUSY));
     }
 
+    /** Returns whether this request's calls ask services for holds. */
     public boolean areUsed() {
         return holding == Holding.ON;
     }
 
     /**
-     * Returns whether the run had holds before this request. Tickets do not reveal whether those holds have written.
+     * Returns whether the run already had holds when this request arrived. If so, the request may see their uncommitted
+     * writes, and must not use shared caches.
      */
     public boolean followsHeldCalls() {
         return followsHeldCalls;
@@ -85,10 +96,12 @@ public final class Tickets {
         return new LinkedHashMap<>(latest);
     }
 
+    /** Returns the tickets that this request must pass back in its own response. */
     public synchronized List<Ticket> changed() {
         return changed.stream().map(latest::get).toList();
     }
 
+    /** Records the tickets from a response. */
     public synchronized void update(Collection<Ticket> returned) {
         for (Ticket ticket : returned) {
             latest.put(ticket.service(), ticket);
@@ -112,6 +125,7 @@ public final class Tickets {
         return open;
     }
 
+    /** Returns whether the service has reported that it prepared its hold. */
     synchronized boolean isDone(String service) {
         return new Ticket(service, Ticket.DONE).equals(latest.get(service));
     }

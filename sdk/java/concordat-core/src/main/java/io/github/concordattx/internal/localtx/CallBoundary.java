@@ -14,10 +14,13 @@ import java.util.concurrent.Semaphore;
 public interface CallBoundary {
     CallBoundary NONE = new CallBoundary() {};
 
-    /** Called before a session opens. Fails the run if the session would inherit the wrong connection state. */
+    /** Called when the application opens a connection. Fails the run if it would get the wrong session settings. */
     default void checkSession(Branch branch, Handle handle) {}
 
-    /** Returns the semaphore that the branch must acquire before taking a connection, or null if there is no limit. */
+    /**
+     * Returns the semaphore that limits how many of a pool's connections are held between calls, or null if there is no
+     * limit. The branch acquires a permit before it takes a connection.
+     */
     default Semaphore places(Branch branch) {
         return null;
     }
@@ -27,7 +30,10 @@ public interface CallBoundary {
 
     default void statementFailed() {}
 
-    /** Called after the rollback of a local transaction that locked rows without changing them. */
+    /**
+     * Called after the rollback of a local transaction that only locked rows, as with SELECT FOR UPDATE. The rollback
+     * may have released locks that later calls depend on.
+     */
     default void lockingReadRolledBack(Branch branch) {}
 
     /** Records a session change that only the pool knows how to reset. */

@@ -13,6 +13,9 @@ import java.util.concurrent.ConcurrentHashMap;
  * The state behind one of the application's JDBC connections. The connection may be opened before a run and outlive it,
  * as with JPA's open-in-view pattern. Inside a run, the handle shares the request's branch through a {@link Session}.
  * Outside a run, it uses a pooled connection of its own. This class manages the switch between the two.
+ *
+ * <p>For example, a controller loads a user on the handle's own connection, and then starts a run. The handle lends
+ * that connection to the branch, and normally gets it back when the run ends, in time to render the view.
  */
 public final class Handle {
     public final Pool pool;
@@ -31,7 +34,12 @@ public final class Handle {
     private Boolean autoCommit;
     private Boolean readOnly;
 
+    /** The pooled connection for work outside a run, or null if none was acquired or it is lent to a branch. */
     private volatile Connection own;
+    /**
+     * Whether the flags above must be applied to {@code own} before its next use. Inside a run, the application's
+     * changes to them are only recorded here, and do not reach the driver.
+     */
     private boolean ownLacksFlags;
     private volatile boolean closed;
 
@@ -136,7 +144,8 @@ public final class Handle {
             throw new SQLException("this connection has an open local transaction in transaction " + id
                     + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes one");
         }
-        // A fresh connection would silently run the next statement in the wrong schema or role.
+        // The application's settings or open transaction are on the physical connection that the branch used. Unless
+        // the handle got that connection back, its next statement would silently run in the wrong schema or role.
         if ((hasSettings || inOwnTransaction) && own != session.connection) {
             throw new SQLException(
                     "the settings of this connection stay with transaction " + id + ". Use another connection",
@@ -150,6 +159,8 @@ public final class Handle {
     /** Closes the handle with its statements, connection and session. Pass null for the session outside a run. */
     public void close(Session session) throws SQLException {
         closed = true;
+
+        // Detach the handle's own connection, if any, so that it is closed even if closing a statement fails.
         Connection connection = lend();
         try (connection) {
             for (Statement statement : statements) {

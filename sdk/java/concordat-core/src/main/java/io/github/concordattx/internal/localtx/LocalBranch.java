@@ -28,7 +28,9 @@ import java.util.function.Supplier;
  * called the <em>lender</em>.
  */
 public final class LocalBranch {
+    /** The database transaction. Its {@code own} and {@code ownRun} execute library SQL, and fail the run on error. */
     public final Branch branch;
+    /** Keeps successive calls apart if a service holds this branch open across them. */
     final CallBoundary calls;
     final Overlap overlap;
     final Settings settings;
@@ -36,10 +38,12 @@ public final class LocalBranch {
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
     private final RunState run;
+    /** Tells the request that a local transaction or savepoint begins; see {@link #beginScope}. */
     private final Supplier<Scope> scopes;
     /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
     private Session lender;
 
+    /** The counter from which unique savepoint names are generated. */
     private int savepoints;
 
     /** Creates the underlying branch too. No connection is acquired until the first session opens. */
@@ -62,12 +66,15 @@ public final class LocalBranch {
         return branch.use(() -> {
             calls.checkSession(branch, handle);
 
-            // A held branch outlives the request, so it could not give a borrowed connection back.
+            // A branch has no dialect until it is connected. A held branch never borrows, because it outlives the
+            // request and could not give the connection back.
             boolean needsConnection = branch.dialect() == null;
             Connection lent = needsConnection && !run.isHeldCall() ? handle.lend() : null;
             if (needsConnection) {
                 connect(handle, lent, poolWait);
             }
+
+            // Settings or a transaction on the handle's own connection cannot be moved to the branch's connection.
             if (lent == null && (handle.hasSettings || handle.inOwnTransaction)) {
                 throw overlap.forbid(
                         "a connection has state from before this run, but the run already uses another connection");
@@ -93,6 +100,7 @@ public final class LocalBranch {
             run.markUnavailable();
             throw e;
         } finally {
+            // If borrowing failed, return the connection to the handle, or close it if the handle no longer wants it.
             if (lent != null && branch.dialect() == null && !handle.take(lent)) {
                 lent.close();
             }
@@ -103,10 +111,12 @@ public final class LocalBranch {
         return ++savepoints;
     }
 
+    /** Starts tracking the service calls, payloads and callbacks that a local rollback should cover. */
     Scope beginScope() {
         return scopes.get();
     }
 
+    /** Returns whether the branch may have written. If the database cannot be asked, this assumes that it has. */
     public boolean hasWritten() {
         return branch.locked(() -> branch.hasBegun()
                 && (!branch.isUsable() || overlap.isAborted() || branch.own(branch.dialect()::hasWritten)));
@@ -140,7 +150,8 @@ public final class LocalBranch {
     /**
      * Ends the request's local transactions before the branch is prepared or held.
      *
-     * @param watched whether the branch must be prepared even if it is read-only
+     * @param watched whether the service will poll this branch for the outcome, in order to run callbacks. Such a
+     *     branch must be prepared, so it is begun here if it has not executed any statement
      * @param early whether the handler is still running, for example because it flushed its response
      */
     public void endWork(boolean watched, boolean early) {
@@ -177,17 +188,26 @@ public final class LocalBranch {
         }
     }
 
-    /** Decides who gets the connection when the branch has ended. */
+    /**
+     * Decides what happens to the physical connection when the branch has ended: an open JDBC connection keeps it, it
+     * returns to the pool, or it is discarded. In all methods, {@code finished} is false if the branch was rolled back.
+     */
     private final class Heirs implements Branch.Users {
         /**
-         * Returns the session that keeps the physical connection, or null. A caller's connection may outlive its run,
-         * as with open-in-view. It then still needs the tenant that it selected, and will reset that tenant later.
+         * Returns the session that keeps the physical connection, or null. The lender always has priority.
+         *
+         * <p>Without a lender, a caller's session keeps the connection if only that session changed settings. Suppose
+         * that it selected a tenant and stays open after the run, as with open-in-view. Its later statements still need
+         * that tenant, and the application will reset the tenant on the same connection.
          */
         private Session heir(boolean finished) {
             boolean goesOn = finished && run.role != RunState.Role.SERVICE;
             return lender == null && goesOn ? settings.soleOwner() : lender;
         }
 
+        /**
+         * Returns whether the connection can be reused without leaking a setting, such as a tenant, to its next user.
+         */
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
             // In a hold, any change makes the connection unsafe to reuse. The values that the library restores between
@@ -198,6 +218,8 @@ public final class LocalBranch {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(heir(true));
             }
 
+            // The rollback may have undone the application's reset of a setting. That is harmless if it also undid the
+            // original change, as PostgreSQL does, unless a lender made that change before the branch began.
             boolean rolledBackToPoolState = branch.dialect().rollsBackSettings() && lender == null;
             return rolledBackToPoolState || !changed;
         }

@@ -35,25 +35,32 @@ import java.util.concurrent.locks.Condition;
  */
 final class Overlap {
     private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
+    /** The name of the temporary savepoint around a read that runs beside a writer. */
     private static final String BESIDE = "concordat_beside";
     /**
      * The number of subtransactions that PostgreSQL caches per transaction. More than that slow down other sessions.
      */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
+    /** Guards the state that savepoints cannot separate, such as the snapshot and session locks. */
     final SharedState sharedState;
 
     private final LocalBranch local;
+    /** The library's own SQL goes through this branch's {@code own} and {@code ownRun}, which fail the run on error. */
     private final Branch branch;
     private final Condition currentEnded;
     private final Set<SavepointTransaction> open = new HashSet<>();
+    /** Saves round trips by letting consecutive auto-commit queries use one savepoint. */
     private final SharedReads sharedReads;
     /** The number of local transactions that have sent a write, over all calls of a hold. */
     private int writers;
 
     /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
-    /** The writer that has already kept a statement waiting for the full lock timeout, or null. */
+    /**
+     * The writer that has already kept a statement waiting for the full timeout, or null. Later reads run beside this
+     * writer immediately, instead of each waiting again.
+     */
     private SavepointTransaction overdueWriter;
     /** In test mode, the part of the test's own transaction that is inside the run, or null. */
     private SavepointTransaction testTransaction;
@@ -122,12 +129,15 @@ final class Overlap {
         transaction.thread = Thread.currentThread();
         boolean becameCurrent = makeCurrent(transaction, text);
 
+        // Fail the run if the statement would inherit another transaction's setting or stale snapshot.
         sharedState.checkSettings(transaction);
         sharedState.checkSnapshot(transaction, text);
         sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 
-        // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
+        // Fetch all rows at once in two cases. A read beside a writer is rolled back immediately, which would close its
+        // cursor. And PostgreSQL's driver ignores the fetch size in auto-commit mode, so the emulation must ignore it
+        // too.
         boolean ignoresFetchSize = transaction.kind == SavepointTransaction.Kind.STATEMENT
                 && branch.dialect().streamsOnlyInTransactions();
         if (statement != null && (!becameCurrent || ignoresFetchSize)) {
@@ -139,6 +149,7 @@ final class Overlap {
                 : readBeside(session, transaction, text, statement, method);
     }
 
+    /** Executes a statement inside its own transaction's savepoint, and records what it changed. */
     private <T> T executeAsCurrent(
             Session session,
             SavepointTransaction transaction,
@@ -167,7 +178,10 @@ final class Overlap {
         }
     }
 
-    /** Runs a statement that has passed all checks, or fetches its rows. */
+    /**
+     * Runs a statement that has passed all checks, or fetches its rows. A failed statement counts as a possible write,
+     * because it may have taken locks before it failed.
+     */
     <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         try {
             return branch.watch(text, statement, method);
@@ -187,8 +201,11 @@ final class Overlap {
         }
     }
 
+    /** Checks the session's settings, and sends any library SQL that must precede the statement. */
     private void beforeStatement(Session session, SqlText text, Work<?, SQLException> method) {
         local.settings.beforeStatement(session, text);
+
+        // A BeginCarrier is a statement that can share a round trip with the SQL that begins the branch.
         branch.ownRun(() -> branch.dialect().beforeStatement(text, method instanceof BeginCarrier));
         if (text.mayChangeReadOnlyDefault()) {
             branch.dialect().watchReadOnlyDefault();
@@ -246,7 +263,8 @@ final class Overlap {
     }
 
     /**
-     * Runs a read inside a writer's savepoint. The SQL may hide a write, so the database must confirm there was none.
+     * Runs a read inside a writer's savepoint. If the statement wrote anything, for example through a function, the
+     * writer's rollback would undo that too. The database must therefore confirm that the statement only read.
      */
     private <T> T readBeside(
             Session session,
@@ -264,9 +282,12 @@ final class Overlap {
         }
         current.wasReadBeside = true;
 
+        // PostgreSQL can make the savepoint read-only. In other databases, check for writes afterwards.
         Dialect dialect = branch.dialect();
         branch.ownRun(() -> dialect.setSavepoint(BESIDE));
         Work<Boolean, SQLException> wrote = dialect.forbidWrites() ? () -> false : branch.own(dialect::watchWrites);
+
+        // Replace the writer's SET LOCAL values with the reader's.
         dialect.hideLocalSettings(); // The rollback below applies them again.
         reader.resumeSettings();
         beforeStatement(session, text, method);
@@ -275,6 +296,7 @@ final class Overlap {
         try {
             result = watch(text, statement, method);
         } catch (SQLException | RuntimeException e) {
+            // SQLSTATE 25006 means that the statement tried to write in the read-only savepoint.
             if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
                 throw forbid(twoWriters);
             }
@@ -307,12 +329,15 @@ final class Overlap {
             transaction.addMark(command.name());
             return;
         }
+
+        // RELEASE and ROLLBACK TO refer to the most recent savepoint with that name.
         transaction.marks.stream()
                 .filter(mark -> mark.name().equals(command.name()))
                 .reduce((earlier, later) -> later)
                 .ifPresent(mark -> endMark(transaction, mark, command.verb().equals("rollback")));
     }
 
+    /** Records that the application released or rolled back to one of its own savepoints. */
     void endMark(SavepointTransaction transaction, SavepointTransaction.Mark mark, boolean rolledBack) {
         transaction.endMark(mark, rolledBack);
         if (rolledBack) {
@@ -320,6 +345,10 @@ final class Overlap {
         }
     }
 
+    /**
+     * Commits a local transaction into the branch, or fails the run if the database would have rejected the commit on a
+     * separate connection. A transaction that is not current has written nothing, so it simply ends.
+     */
     void commit(SavepointTransaction transaction) {
         if (isCurrent(transaction)) {
             if (transaction.violatesReadOnly()) {
@@ -339,6 +368,10 @@ final class Overlap {
         end(transaction);
     }
 
+    /**
+     * Notes that a committing writer may have changed what the other open transactions read. If one of them later
+     * commits a write, it could overwrite that change.
+     */
     private void markReadersStale(SavepointTransaction writer) {
         List<SavepointTransaction> readers = otherReaders(writer);
         if (!readers.isEmpty() && writer.hasWritten()) {
@@ -365,6 +398,7 @@ final class Overlap {
         }
     }
 
+    /** Called when a writer rolls back. If a read ran beside that writer, the request can no longer succeed. */
     private void checkDirtyRead(SavepointTransaction writer) {
         if (writer.wasReadBeside) {
             branch.run.forbidSuccess(describe("one was rolled back after another could read its writes"));
@@ -401,6 +435,7 @@ final class Overlap {
         }
     }
 
+    /** Fails the run because of an overlap that cannot be emulated, and returns the exception to throw. */
     ConcordatException forbid(String how) {
         return branch.run.refuse(describe(how));
     }

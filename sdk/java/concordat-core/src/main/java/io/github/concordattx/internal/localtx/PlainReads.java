@@ -39,6 +39,7 @@ final class PlainReads {
             return false;
         }
 
+        // Reject SELECT INTO, which stores its result, and calls of unknown functions.
         for (int i = first; i < statement.size(); i++) {
             boolean isCall = syntax(statement, i + 1).equals("(")
                     && !statement.get(i).name().isEmpty();
@@ -49,6 +50,10 @@ final class PlainReads {
         return true;
     }
 
+    /**
+     * Accepts {@code count} and {@code pg_catalog.count}, but not {@code app.count}, which the application may have
+     * defined.
+     */
     private static boolean isBuiltIn(List<Token> statement, int index) {
         Token name = statement.get(index);
         boolean isQualified = syntax(statement, index - 1).equals(".");
@@ -57,6 +62,7 @@ final class PlainReads {
         return name.kind() == Kind.WORD && WORDS.contains(name.text()) && (!isQualified || isInCatalog);
     }
 
+    /** Returns the keyword or symbol at an index, or "" if the token is quoted or the index is out of range. */
     private static String syntax(List<Token> statement, int index) {
         return index >= 0 && index < statement.size() ? statement.get(index).syntax() : "";
     }

@@ -16,9 +16,13 @@ import java.util.List;
  * <p>Several local transactions may be open on the branch's one connection, but only the <em>current</em> one has
  * savepoints in the database. The others are <em>suspended</em>, and recreate their savepoints when they resume. {@link
  * Overlap} decides which transaction is current.
+ *
+ * <p>For example, transaction A reads, and then B, on another of the request's JDBC connections, updates a row. If A
+ * kept its savepoint, A's rollback would undo B's update. A has nothing to undo yet, so it is suspended first.
  */
 final class SavepointTransaction {
     public enum Kind {
+        /** A single statement in auto-commit mode. */
         STATEMENT,
         /** Started by turning auto-commit off. An ORM may be holding unflushed changes for it. */
         EXPLICIT,
@@ -40,7 +44,9 @@ final class SavepointTransaction {
     }
 
     final Kind kind;
+    /** Tells the request about a rollback, which cannot undo the service calls and callbacks made in the meantime. */
     final Scope scope;
+    /** The application's open savepoints, oldest first. */
     final List<Mark> marks = new ArrayList<>();
 
     /** The thread that executed the latest statement, or null before the first statement. */
@@ -51,16 +57,21 @@ final class SavepointTransaction {
     boolean hasRead;
     /** Whether another transaction has committed a write since this one read. */
     boolean stale;
-    /** Whether a read failed inside another transaction's savepoint. Set only in PostgreSQL. */
+    /**
+     * Whether one of this transaction's reads failed while another transaction was current. On a separate PostgreSQL
+     * connection, the error would have aborted this transaction, so it must not commit a write.
+     */
     boolean failedBeside;
     /** Whether another transaction may have read this transaction's uncommitted writes. */
     boolean wasReadBeside;
 
+    /** Whether a statement changed a setting whose name or scope is computed, so that it cannot be restored. */
     boolean hasUnknownSetting;
     /** The number of successful statements that may have changed rows and have not been rolled back. */
     int keptWrites;
 
     private final LocalBranch local;
+    /** The library's own queries go through this branch's {@code own}, which fails the run on error. */
     private final Branch branch;
     private final SharedReads sharedReads;
     /** The name of the savepoint that marks the start of this transaction. */
@@ -70,17 +81,26 @@ final class SavepointTransaction {
     /** Whether this read reuses an earlier read's savepoint. */
     private boolean sharesSavepoint;
 
+    /** Whether the SQL of any statement looked as if it writes or takes locks. */
     private boolean sentWrite;
+    /** Whether the transaction counts as a writer, because of its SQL, a failed statement or the database's answer. */
     private boolean written;
+    /** Whether a query may have taken locks, as SELECT FOR UPDATE does. */
     private boolean hasLockingRead;
+    /** Whether a statement may have modified rows, as opposed to only locking them. */
     private boolean changedRows;
+    /** Whether a statement changed a session setting that a rollback would have to revert. */
     private boolean changedSession;
+    /** Whether a SET LOCAL followed one of the application's savepoints. Resuming could not reproduce that order. */
     private boolean changedSettingsAfterMark;
+    /** Whether a statement failed in PostgreSQL, which then rejects further statements until a rollback. */
     private boolean mayBeAborted;
+    /** Whether the database itself enforces that this transaction is read-only. */
     private boolean writesAreForbidden;
     /** Asks the database whether this transaction has written. Null if the answer will not be needed. */
     private Work<Boolean, SQLException> writeProbe;
 
+    /** Reapplies the SET LOCAL values that were in effect when the transaction was suspended. */
     private Runnable suspendedSettings = () -> {};
 
     SavepointTransaction(LocalBranch local, SharedReads sharedReads, Kind kind) {
@@ -97,17 +117,28 @@ final class SavepointTransaction {
         return kind != Kind.STATEMENT || branch.dialect().abortsAtFailure();
     }
 
-    /** Sets the transaction's savepoints, before its first statement or after a suspension. */
+    /**
+     * Sets the transaction's savepoints, before its first statement or after a suspension.
+     *
+     * @param next the statement that is about to run
+     * @param othersHaveRead whether another open transaction has read, so that a write would make its data stale
+     */
     void resume(SqlText next, boolean othersHaveRead) throws SQLException {
         Dialect dialect = branch.dialect();
+
+        // The application may have made the session read-only by default. The database applies that default to new
+        // transactions but not to savepoints, so it must be applied here.
         boolean followsDefault = !readOnly && dialect.readOnlyMayDiffer();
         if (followsDefault && !hasRead) {
             readOnly = dialect.isReadOnlyByDefault();
         }
 
+        // Watching for writes can cost a query. Unless read-only mode must be enforced, skip it if the statement is
+        // visibly a write, or is an auto-commit statement that cannot affect another open transaction.
         boolean mayBeAsked = kind != Kind.STATEMENT || othersHaveRead;
         writeProbe = readOnly || (mayBeAsked && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
 
+        // An auto-commit query without side effects can reuse the previous query's savepoint, which saves a round trip.
         isPlainRead = kind == Kind.STATEMENT && next.isPlainRead();
         String shared = isPlainRead ? sharedReads.take() : null;
         if (shared != null) {
@@ -135,9 +166,11 @@ final class SavepointTransaction {
         branch.dialect().releaseSavepoint(start);
     }
 
+    /** Reverts this transaction's SET LOCAL values, so that they do not affect another transaction. */
     void suspendSettings() throws SQLException {
         if (kind == Kind.STATEMENT) {
-            // A single statement never resumes, but its settings must still be checked.
+            // An auto-commit statement never resumes, so its values need not be saved. The database must still check
+            // whether the statement changed a setting.
             branch.dialect().hideLocalSettings();
         } else {
             suspendedSettings = branch.dialect().suspendLocalSettings();
@@ -149,8 +182,9 @@ final class SavepointTransaction {
     }
 
     /**
-     * Returns whether a statement can run inside another transaction's savepoint. It is rolled back immediately there,
-     * so only its result and any SET LOCAL with a known name can be preserved.
+     * Returns whether a statement of this transaction can run while another transaction is current and has written. The
+     * statement then runs in a temporary savepoint that is rolled back immediately. It must therefore have no lasting
+     * effect, except for a SET LOCAL that the library can reapply.
      */
     boolean canRunBeside(SqlText text) {
         boolean canKeepSettings = text.localSettings().isEmpty()
@@ -161,6 +195,7 @@ final class SavepointTransaction {
                 && text.savepoints().isEmpty();
     }
 
+    /** Returns whether the transaction needs its savepoint for a rollback, and therefore cannot be suspended. */
     boolean hasSomethingToUndo() {
         return changedSession || changedSettingsAfterMark || hasWritten();
     }
@@ -215,6 +250,7 @@ final class SavepointTransaction {
         }
     }
 
+    /** Records an application savepoint without sending any SQL. A null name is replaced by a generated one. */
     Mark addMark(String name) {
         int id = local.nextSavepoint();
         Mark mark = new Mark(id, name != null ? name : "concordat_" + id, local.beginScope(), keptWrites);
@@ -238,6 +274,7 @@ final class SavepointTransaction {
             branch.dialect().releaseSavepoint(start);
         }
 
+        // A real commit reverts SET LOCAL values, but releasing a savepoint does not.
         if (sharesSavepoint) {
             branch.dialect().endSharedReads();
         } else {
@@ -253,10 +290,13 @@ final class SavepointTransaction {
             branch.dialect().rollbackTo(start);
             branch.dialect().releaseSavepoint(start);
         }
+
+        // The rollback has also undone the earlier reads in this savepoint. Verify that none of them wrote.
         if (sharesSavepoint) {
             sharedReads.checkRollback();
         }
 
+        // The rollback may have released row locks. In a hold, the caller may be counting on them for its next call.
         boolean onlyLocked = hasLockingRead && !changedRows && !mayBeAborted;
         if (onlyLocked) {
             local.calls.lockingReadRolledBack(branch);

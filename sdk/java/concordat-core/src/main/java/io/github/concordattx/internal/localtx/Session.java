@@ -44,19 +44,26 @@ public final class Session {
         }
     }
 
+    /** A change of schema or catalog, from the session's original value to its latest one. */
     private record Switch(String from, String to) {}
 
     public final RunState run;
+    /** The connection's state that outlives the run, such as its auto-commit mode. */
     final Handle handle;
+    /** The branch's physical connection. */
     public final Connection connection;
 
     private final LocalBranch local;
+    /** The library's own SQL goes through this branch's {@code ownRun}, which fails the run on error. */
     private final Branch branch;
+    /** Schedules the local transactions of all sessions on that one connection. */
     private final Overlap overlap;
     /** Used only to look up database behavior. Send SQL through the branch, which may have released its connection. */
     private final Dialect dialect;
 
+    /** The changes to revert when this session closes. */
     private final Map<Namespace, Switch> switches = new HashMap<>();
+    /** The open local transaction, or null in auto-commit mode. */
     private volatile SavepointTransaction transaction;
     /** The default level that getTransactionIsolation reported to the application, or null if it was never called. */
     private Isolation foundIsolation;
@@ -72,17 +79,21 @@ public final class Session {
         handle.pool.inheritAutoCommit(branch.pool);
         if (!handle.autoCommit()) {
             transaction = overlap.begin(Kind.IMPLICIT);
+
+            // Only in test mode can a connection enter a run with a transaction already open.
             if (handle.inOwnTransaction) {
                 overlap.setTestTransaction(transaction);
             }
         }
     }
 
+    /** Returns whether the application has begun a local transaction, explicitly or by executing a statement. */
     boolean inTransaction() {
         SavepointTransaction open = transaction;
         return open != null && (open.kind == Kind.EXPLICIT || open.thread != null);
     }
 
+    /** Scans SQL to find out what it may do, such as write or change a setting. */
     public SqlText parse(String sql, Map<Integer, String> parameters) {
         return SqlTextScanner.scan(sql, dialect.syntax(), parameters);
     }
@@ -92,7 +103,10 @@ public final class Session {
         return branch.use(method);
     }
 
-    /** Sets a driver property that only the pool knows how to reset. */
+    /**
+     * Sets a driver property, such as the network timeout. The library cannot revert such a change, so a held branch
+     * cannot serve another call afterwards.
+     */
     public <T> T configure(Work<T, SQLException> setter) throws SQLException {
         return use(() -> {
             local.calls.cannotRestoreSession();
@@ -106,6 +120,7 @@ public final class Session {
         return !branch.hasBegun() && KnownPools.pipelinesStatements(connection);
     }
 
+    /** Tracks a statement, so that it is closed with its connection or at the end of a held call. */
     public void opened(Statement statement) {
         handle.statements.add(statement);
         local.statements.add(statement);
@@ -127,6 +142,8 @@ public final class Session {
             }
 
             SavepointTransaction open = openTransaction();
+
+            // The thread is unset until the first statement. Until then, the application may still call setReadOnly.
             if (open.thread == null) {
                 open.readOnly = handle.readOnly();
             }
@@ -141,6 +158,7 @@ public final class Session {
         return transaction;
     }
 
+    /** Emulates auto-commit by running the statement in a local transaction of its own. */
     private <T> T executeAlone(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         SavepointTransaction single = overlap.begin(Kind.STATEMENT);
         try {
@@ -242,6 +260,12 @@ public final class Session {
         });
     }
 
+    /**
+     * Rolls back the open local transaction, if any.
+     *
+     * @param includesCalls whether the application also means to undo the service calls, payloads and callbacks of that
+     *     transaction. A savepoint cannot undo them, so the request is told about the rollback
+     */
     private void rollback(boolean includesCalls) {
         SavepointTransaction open = transaction;
         transaction = null;
@@ -278,6 +302,8 @@ public final class Session {
             checkNotAborted();
 
             Mark mark = openTransaction().addMark(null);
+
+            // If the transaction is not using the connection now, the savepoint is sent before its next statement.
             if (overlap.isCurrent(transaction)) {
                 branch.ownRun(() -> branch.dialect().setSavepoint(mark.name()));
             }
@@ -285,6 +311,7 @@ public final class Session {
         });
     }
 
+    /** Rolls back to one of the application's savepoints, or releases it if {@code rollback} is false. */
     public void endSavepoint(Savepoint savepoint, boolean rollback) throws SQLException {
         if (run.failure() != null) {
             return; // The whole run will roll back, and another error would mask the first.
@@ -322,6 +349,8 @@ public final class Session {
 
     /** Sets the isolation level, which takes effect with the next statement. */
     public void setIsolation(Isolation level) {
+        // Frameworks read the level, change it, and later set it back. Do not mistake that last step for a request for
+        // a specific level.
         handle.isolation = level == foundIsolation ? Isolation.DEFAULT : level;
     }
 
@@ -341,12 +370,14 @@ public final class Session {
     }
 
     /**
-     * Switches the schema or catalog inside the branch. If the switch happened outside it, a rollback could undo the
-     * application's reset while leaving the switch in place.
+     * Switches the schema or catalog. This is executed like a statement, so the branch begins first. Otherwise a switch
+     * could precede the branch while the application's reset fell inside it. A rollback would then undo only the reset,
+     * and the pool's next user would get the wrong schema.
      */
     private void switchTo(Namespace namespace, String name) throws SQLException {
         if (run.failure() != null || run.hasEnded()) {
-            // The application is cleaning up. Throwing here could prevent it from closing the connection.
+            // The application is cleaning up, and throwing could prevent it from closing the connection. Skip the
+            // switch, but record that the connection's settings can no longer be trusted.
             branch.lockedRun(local.settings::touch);
             handle.hasSettings = true;
             return;

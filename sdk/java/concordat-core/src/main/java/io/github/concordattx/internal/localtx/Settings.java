@@ -27,12 +27,20 @@ final class Settings {
 
     private final Branch branch;
     private final Map<Session, View> open = new HashMap<>();
+    /** Whether any session changed a setting or tried to. If so, the connection may be unsafe to reuse. */
     private boolean touched;
 
     Settings(Branch branch) {
         this.branch = branch;
     }
 
+    /**
+     * Registers a session. Like a fresh connection, it expects the original value of every setting that other open
+     * sessions have changed.
+     *
+     * @param hasEarlierSettings whether the application changed settings on this connection before the run. Their names
+     *     and original values are unknown
+     */
     void open(Session session, boolean hasEarlierSettings) {
         View view = new View(new HashMap<>(), new HashMap<>());
         open.values().forEach(other -> view.expected.putAll(other.changed));
@@ -44,11 +52,13 @@ final class Settings {
 
     void close(Session session) {
         View view = open.remove(session);
-        // The session's attempt to reset its settings may have been refused.
+        // Do not assume that the session reset its settings. If the run had already failed, the reset was rejected.
         touched |= view != null && !view.changed.isEmpty();
     }
 
+    /** Checks that a statement will see the settings that its session expects, and records any that it will change. */
     void beforeStatement(Session session, SqlText text) {
+        // A statement that only changes settings is exempt, because it may be selecting this session's own tenant.
         if (!text.onlyChangesSettings()) {
             verify(session);
         }
@@ -59,12 +69,17 @@ final class Settings {
         touched = true;
         session.handle.hasSettings = true;
         View own = open.get(session);
+
+        // Save each setting's current value: as the original value for this session, and as the expected value for all
+        // other sessions.
         for (String name : text.sessionSettings().isEmpty() ? Set.of(SqlText.UNKNOWN) : text.sessionSettings()) {
             String value = read(name);
             for (Map.Entry<Session, View> entry : open.entrySet()) {
                 Map<String, String> memory = entry.getKey().equals(session) ? own.changed : entry.getValue().expected;
                 memory.putIfAbsent(name, value);
             }
+
+            // This session is overwriting the setting, so other sessions' earlier changes no longer affect it.
             if (value != null) {
                 own.expected.remove(name);
             }
@@ -87,6 +102,7 @@ final class Settings {
         view.expected.clear();
     }
 
+    /** Returns a setting's current value, or null if its name is unknown. A database error fails the run. */
     private String read(String name) {
         return branch.own(() -> branch.dialect().setting(name));
     }
@@ -109,6 +125,7 @@ final class Settings {
         return owners.size() == 1 && open.get(owners.get(0)).expected.isEmpty() ? owners.get(0) : null;
     }
 
+    /** Returns whether no open session other than the given one, which may be null, has changed settings. */
     boolean belongOnlyTo(Session session) {
         return owners().allMatch(owner -> owner.equals(session));
     }

@@ -12,6 +12,9 @@ import java.sql.SQLException;
  * <p>If one read fails, rolling back to the savepoint also undoes the others. That is harmless unless one of them had a
  * hidden write, for example through a view. The database can cheaply detect writes only for the branch as a whole, so
  * sharing stops once the branch has written.
+ *
+ * <p>The library defers each RELEASE SAVEPOINT until the next statement. A successful read <em>offers</em> its
+ * savepoint, and the next read <em>takes</em> it by cancelling that release.
  */
 final class SharedReads {
     /** Whether the branch has written, across all calls of a hold. */
@@ -42,8 +45,11 @@ final class SharedReads {
     }
 
     /**
-     * Called before each application statement. A read inside a local transaction may also write through a view; in
-     * fact, {@link #checkRollback} recommends moving such reads there. Its write must not be attributed to later reads.
+     * Called before each application statement, to record whether it may write.
+     *
+     * <p>A plain read inside a local transaction counts as a possible write, because that is where the application is
+     * advised to put reads with hidden writes. Otherwise {@link #checkRollback} would later find the write, and wrongly
+     * conclude that a shared savepoint had undone it.
      */
     void beforeStatement(SqlText text, boolean inLocalTransaction) {
         if (text.has(SqlText.Trait.WRITE)) {
@@ -97,6 +103,7 @@ final class SharedReads {
         }
     }
 
+    /** Asks the database whether the branch has written, including writes that were rolled back. */
     private void ask() throws SQLException {
         state = branch.dialect().hasEverWritten() ? State.HAS_WRITTEN : State.HAS_NOT_WRITTEN;
     }

@@ -4,10 +4,13 @@ import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.SqlText;
 
 /**
- * Guards the session state that savepoints cannot isolate: the snapshot, session locks, and settings with unknown
- * names. Local transactions on separate connections would not share this state. This class records the first user of
- * each kind of state, and fails the run if sharing it could change the result for another user. All methods require the
- * branch's lock.
+ * Guards the database session state that savepoints cannot isolate: the snapshot, session-level advisory locks, and
+ * settings with computed names.
+ *
+ * <p>The application expects its local transactions to be independent, but inside a run they are savepoints on one
+ * connection. If two of its JDBC connections take the same advisory lock, for example, both get it at once. This class
+ * records the first user of each kind of state, and fails the run if sharing it could change the result for another
+ * user. All methods require the branch's lock.
  */
 final class SharedState {
     private final Branch branch;
@@ -29,8 +32,11 @@ final class SharedState {
     }
 
     /**
-     * Tracks which transaction established the snapshot, through a nonlocking read or a procedure call, and checks
-     * later transactions, which would expect a fresh snapshot.
+     * Checks that a local transaction does not unknowingly use an earlier transaction's snapshot.
+     *
+     * <p>In MariaDB and MySQL at REPEATABLE READ, the first nonlocking read establishes the snapshot for the whole
+     * branch. A later local transaction expects a fresh snapshot, but would miss everything committed since that read.
+     * {@link Branch#checkSharedSnapshot} decides whether this applies to the branch's database and isolation level.
      */
     void checkSnapshot(SavepointTransaction transaction, SqlText text) {
         boolean writes = text.has(SqlText.Trait.WRITE);
@@ -39,6 +45,7 @@ final class SharedState {
         }
 
         if (snapshotOwner == null) {
+            // Row changes and locking reads do not establish a snapshot. Other queries and procedure calls may.
             boolean onlyLocks = text.onlyChangesRows() || (text.has(SqlText.Form.QUERY) && writes);
             snapshotOwner = onlyLocks ? null : transaction;
         } else if (transaction.kind != SavepointTransaction.Kind.STATEMENT && !transaction.equals(snapshotOwner)) {
@@ -72,6 +79,7 @@ final class SharedState {
         }
     }
 
+    /** Records whether the transaction has changed a setting that cannot be reverted when it commits. */
     void recordSettings(SavepointTransaction transaction) {
         settingOwner = transaction.hasUnknownSetting ? transaction : null;
     }

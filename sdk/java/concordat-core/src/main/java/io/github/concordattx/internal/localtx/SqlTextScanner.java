@@ -25,6 +25,9 @@ import java.util.regex.Pattern;
  * <p>The library uses the result to reject statements that cannot work in a branch, such as COMMIT, and to decide which
  * savepoints and settings a statement needs. The scanner is not a full parser, and cannot see inside stored functions
  * or views.
+ *
+ * <p>The findings are <em>traits</em>, which describe what the SQL may do, and <em>forms</em>, which describe its
+ * syntax. For example, SELECT FOR UPDATE has the form QUERY, and has the trait WRITE because it takes locks.
  */
 public final class SqlTextScanner {
     private static final Pattern SETTING = Pattern.compile("[a-z0-9_.$]+");
@@ -34,6 +37,7 @@ public final class SqlTextScanner {
 
     private final Set<Trait> traits = EnumSet.noneOf(Trait.class);
     private final Set<Form> forms = EnumSet.noneOf(Form.class);
+    /** The settings changed for the current transaction only, as with SET LOCAL. */
     private final Set<String> localSettings = new LinkedHashSet<>();
     private final Set<String> sessionSettings = new LinkedHashSet<>();
     private final List<SavepointCommand> savepoints = new ArrayList<>();
@@ -73,7 +77,8 @@ public final class SqlTextScanner {
             localSettings.add(SqlText.UNKNOWN);
         }
 
-        // The library can retain a lock only between executions, not if one string both takes and releases it.
+        // An advisory lock must last until the global commit, so the library takes it a second time before the
+        // application releases it. That is impossible if one string does both, and SESSION_LOCK gets such SQL rejected.
         addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
         return new SqlText(traits, forms, localSettings, sessionSettings, savepoints);
     }
@@ -91,6 +96,8 @@ public final class SqlTextScanner {
                             || (i >= 2
                                     && previous.equals("not")
                                     && all.get(i - 2).syntax().equals("begin")));
+
+            // Inside a body, CASE is closed by an END too, so it counts as a level of nesting.
             if (opensBody || (depth > 0 && word.equals("case") && !previous.equals("end"))) {
                 depth++;
             } else if (depth > 0 && word.equals("end")) {
@@ -105,6 +112,7 @@ public final class SqlTextScanner {
         return statements;
     }
 
+    /** Records whether the statement is a plain read, meaning a query that calls only harmless built-in functions. */
     private void examineForm() {
         if (PlainReads.matches(tokens)) {
             forms.add(Form.PLAIN);
@@ -113,6 +121,7 @@ public final class SqlTextScanner {
         }
     }
 
+    /** Classifies the statement by its first keyword. An unknown command is assumed to write. */
     private void examineCommand() {
         int first = 0;
         while (first < tokens.size() && token(first).kind() == Kind.SYMBOL) { // Skip parentheses and JDBC escapes.
@@ -151,10 +160,15 @@ public final class SqlTextScanner {
         }
     }
 
+    /**
+     * Classifies a keyword that controls transactions only in some statements. For example, PREPARE TRANSACTION ends
+     * the transaction, while any other PREPARE is treated as a possible write.
+     */
     private void controlIf(boolean control) {
         traits.add(control ? Trait.CONTROL : Trait.WRITE);
     }
 
+    /** Records a savepoint command. The savepoint's name is the statement's last token. */
     private void addSavepoint(String verb) {
         Token name = token(tokens.size() - 1);
         String quote = mysql ? "`" : "\"";
@@ -167,6 +181,8 @@ public final class SqlTextScanner {
             switch (token(i).syntax()) {
                 case "insert", "update", "delete", "merge" -> {
                     traits.add(Trait.WRITE);
+
+                    // FOR UPDATE and FOR NO KEY UPDATE lock rows without changing them.
                     addIf(Form.CONTAINS_DML, !is(i - 1, "for", "key"));
                 }
                 case "share" -> addIf(Trait.WRITE, is(i - 1, "for", "key", "in"));
@@ -178,6 +194,7 @@ public final class SqlTextScanner {
                 default -> {}
             }
 
+            // A MySQL user variable is session state that the library cannot restore.
             boolean assignsVariable = mysql && (is(i, ":=") || (is(i, "into") && is(i + 1, "@")));
             if (assignsVariable) {
                 addSetting(SqlText.UNKNOWN, false);
@@ -188,6 +205,7 @@ public final class SqlTextScanner {
         }
     }
 
+    /** Recognizes the built-in functions that take locks, change settings or send notifications. */
     private void examineCall(String function, int firstArgument) {
         if (mysql) {
             addIf(Trait.SESSION_LOCK, function.equals("get_lock"));
@@ -204,6 +222,7 @@ public final class SqlTextScanner {
         }
     }
 
+    /** Examines {@code set_config(name, value, is_local)}. If the scope is not a constant, both scopes are assumed. */
     private void examineSetConfig(List<String> arguments) {
         switch (arguments.size() == 3 ? arguments.get(2) : SqlText.UNKNOWN) {
             case "true", "t", "on", "yes", "y", "1" -> addSetting(arguments.get(0), true);
@@ -222,6 +241,7 @@ public final class SqlTextScanner {
         int depth = 0;
         for (int i = first; i < tokens.size() && depth >= 0; i++) {
             if (depth == 0 && is(i, ",", ")")) {
+                // A constant is a single literal, optionally followed by a cast, as in 'x'::text.
                 boolean literal = token(start).kind() == Kind.LITERAL || is(start, "true", "false");
                 boolean alone = i == start + 1 || (i == start + 3 && is(start + 1, "::"));
                 arguments.add(literal && alone ? token(start).text().toLowerCase(Locale.ROOT) : SqlText.UNKNOWN);
@@ -257,6 +277,9 @@ public final class SqlTextScanner {
         }
     }
 
+    /**
+     * Returns a setting's dotted name, and translates special syntax such as SET TIME ZONE to the setting it changes.
+     */
     private String settingName(int start) {
         StringBuilder name = new StringBuilder(token(start).name());
         for (int i = start + 1; is(i, "."); i += 2) {
@@ -312,6 +335,7 @@ public final class SqlTextScanner {
         return index >= 0 && index < tokens.size() ? tokens.get(index) : Token.NONE;
     }
 
+    /** Returns whether the token at an index is one of the given keywords or symbols. */
     private boolean is(int index, String... alternatives) {
         return Arrays.asList(alternatives).contains(token(index).syntax());
     }

@@ -11,7 +11,9 @@ import java.util.regex.Pattern;
  * Tokenizes SQL by the database's lexical rules, so that text in literals and comments is not mistaken for keywords.
  */
 final class SqlTokens {
+    /** The delimiter of a PostgreSQL dollar-quoted string, such as {@code $$} or {@code $body$}. */
     private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$(?:[\\p{L}_][\\p{L}\\p{N}_]*)?\\$");
+    /** The start of a MySQL or MariaDB comment whose contents the server executes, and which must be scanned as SQL. */
     private static final Pattern EXECUTABLE_COMMENT = Pattern.compile("/\\*M?![0-9]*");
 
     public enum Kind {
@@ -58,6 +60,7 @@ final class SqlTokens {
         return scanner.tokens;
     }
 
+    /** Consumes one token, comment or whitespace character. */
     private void scan() {
         char c = peek(0);
         if (c <= ' ') {

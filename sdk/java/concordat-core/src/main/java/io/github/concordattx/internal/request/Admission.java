@@ -47,8 +47,10 @@ public final class Admission {
 
     private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
 
+    /** The signing keys that this service shares with its callers. */
     private final Keys keys;
     private final Tracing tracing;
+    /** Tracks this replica's holds, and limits the threads that transactional requests may occupy. */
     private final Holder holder;
     private final boolean testMode;
     /** The warnings already logged, keyed by HTTP method, route pattern and message. */
@@ -72,6 +74,13 @@ public final class Admission {
         }
     }
 
+    /**
+     * Joins the request to its caller's transaction.
+     *
+     * @param route the route's options, or null if the route does not take part in transactions
+     * @return the joined request, or null if the handler should run without a transaction
+     * @throws Answered if the request is rejected, or only serves to end a hold
+     */
     public Joined join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
         if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
@@ -81,6 +90,8 @@ public final class Admission {
 
         if (!hasHeader || ignores(route)) {
             checkNotNested();
+
+            // In test mode, a client such as MockMvc invokes the handler on the test's own thread and sends no header.
             Request testRun = openRequest(RunState.Role.TEST);
             if (testRun != null && !ignores(route)) {
                 return joinTest(testRun, route, method, path);
@@ -94,6 +105,7 @@ public final class Admission {
             return null;
         }
 
+        // A request that ends a hold needs no route. endHold answers such a request by throwing Answered.
         endHold(route, method, headers);
         if (route == null) {
             throw takesNoPart(method, path);
@@ -104,6 +116,7 @@ public final class Admission {
             checkSerializable(route, method, path);
         }
 
+        // A ticket for this service means that an earlier call of the run has already opened a hold.
         Holding holding = holding(arrival.header);
         if (holding == Holding.ON) {
             return ownTicket(arrival.header) == null ? beginHold(arrival) : resumeHold(arrival);
@@ -114,6 +127,10 @@ public final class Admission {
         return accept(arrival, arrival.terms(), new Tickets(holding));
     }
 
+    /**
+     * Serves the request with which a caller prepares or rolls back its hold, and throws {@link Answered} with the
+     * response. For any other request, this method returns without doing anything.
+     */
     public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
         boolean endsHold = headers.values(SignedHeader.HEADER).stream().anyMatch(value -> value.contains(";end="));
         if (!endsHold || ignores(route)) {
@@ -130,16 +147,19 @@ public final class Admission {
                     .prepareHold());
         }
 
-        // If the hold has already ended, we no longer know which databases it read. A later write could cause a lost
-        // update, so the run must not continue.
+        // The sender asks for a rollback, and may then continue its run. To prevent a lost update, it needs to know
+        // which databases the hold read. If the hold has already ended, that information is gone, so the run must fail.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
     /**
-     * Refuses a serializable run unless the route declares that level. Raising the level automatically could break a
-     * handler that is correct at READ COMMITTED, because the service's ordinary requests would stay at the lower level.
+     * Refuses a serializable run unless the route declares that level.
+     *
+     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. The service's
+     * requests without a transaction would stay at the lower level, and PostgreSQL checks serializability only among
+     * serializable transactions, so the handler could miss their writes.
      */
     private static void checkSerializable(Route route, String method, String path) throws Answered {
         if (route.independent()) {
@@ -174,6 +194,7 @@ public final class Admission {
         return request != null && request.run.role == role && !request.run.hasEnded() ? request : null;
     }
 
+    /** Lets a test client's request share the test's run, after the same checks of the route as in production. */
     private static Joined joinTest(Request testRun, Route route, String method, String path) throws Answered {
         if (route == null) {
             throw takesNoPart(method, path);
@@ -199,10 +220,12 @@ public final class Admission {
 
     /** A request whose header is verified. */
     private record Arrival(SignedHeader header, Route route, String method, String path, Transport.Headers headers) {
+        /** Returns whether the handler is expected to use a database or call another service. */
         boolean expectsWork() {
             return route.incoming() == Route.Incoming.REQUIRE || WRITING_METHODS.contains(method);
         }
 
+        /** Returns the run's identity and limits, with the timeout capped at the route's maximum. */
         Terms terms() {
             return header.terms().limit(route.maxTimeout().toMillis());
         }
@@ -217,6 +240,7 @@ public final class Admission {
         }
     }
 
+    /** Determines whether the request uses a hold and, if not, why. */
     private Holding holding(SignedHeader header) {
         if (header.tickets() == null) {
             return Holding.NOT_ASKED;
@@ -224,9 +248,13 @@ public final class Admission {
         if (holder.areTurnedOff()) {
             return Holding.TURNED_OFF;
         }
+
+        // A "busy" ticket means that this service is further up the call chain: A called B, and B is now calling A.
+        // Waiting for A's hold would deadlock, because A's first request is still using it.
         return header.tickets().contains(new Ticket(holder.name, Ticket.BUSY)) ? Holding.CALL_BACK : Holding.ON;
     }
 
+    /** Returns this service's ticket from the header, or null if the run has no hold in this service. */
     private Ticket ownTicket(SignedHeader header) {
         return header.tickets().stream()
                 .filter(ticket -> ticket.service().equals(holder.name))
@@ -259,10 +287,15 @@ public final class Admission {
             hold.resume(incoming.request.heldCall, ownTicket(arrival.header));
             return incoming;
         } catch (ConcordatException e) {
+            // The failure is recorded in the run. Finish the request without its handler (status 0) to report it.
             throw new Answered(incoming.finish(0));
         }
     }
 
+    /**
+     * Returns the hold that the request's ticket names, or an empty result if the hold has ended. If another replica
+     * issued the ticket, this answers "elsewhere", which makes the sender resend the request.
+     */
     private Optional<Hold> findHold(SignedHeader header) throws Answered {
         Ticket ticket = ownTicket(header);
         if (ticket != null && ticket.namesStep() && !ticket.isFrom(holder.id)) {
@@ -280,6 +313,7 @@ public final class Admission {
                 arrival, arrival.terms().limit(hold.timeLeft()), new Tickets(arrival.header.tickets(), holder.name));
     }
 
+    /** Creates the state and the tracing span for a request that has passed all checks. */
     private Incoming accept(Arrival arrival, Terms terms, Tickets tickets) {
         Trace trace = Trace.start(tracing, "concordat.request", arrival.headers);
         trace.span().attribute("concordat.id", terms.id());
@@ -342,11 +376,13 @@ public final class Admission {
         return new Answered(new ServiceReply(header.signResponse(value), status, text));
     }
 
+    /** Refuses new holds, and waits up to {@code limit} for the open holds to end. */
     public void drain(Duration limit) {
         holder.setStopping(true);
         holder.awaitEnd(limit.toMillis());
     }
 
+    /** Rolls back the remaining holds, and waits for pending callbacks. */
     public void stop() {
         holder.dropAll();
         OutcomeWatcher.awaitAll();

@@ -63,7 +63,11 @@ public final class Branches {
         return byPool.get(pool.dataSource);
     }
 
-    /** Adds a branch for a pool that does not have one yet. This does not acquire a connection. */
+    /**
+     * Adds a branch for a pool that does not have one yet. This does not acquire a connection.
+     *
+     * @param calls keeps successive calls apart if a service holds the branch open across them
+     */
     synchronized LocalBranch add(Pool pool, CallBoundary calls) {
         LocalBranch added = new LocalBranch(run, options, pool, calls, effects::beginScope);
         byPool.put(pool.dataSource, added);
@@ -98,8 +102,8 @@ public final class Branches {
     /**
      * Prepares the branches in parallel. Database errors are recorded as failures of the run instead of being thrown.
      *
-     * @param watched the branch that will be polled for the outcome, and so must be prepared even if it is read-only;
-     *     or null
+     * @param watched the branch that a service will poll to learn the outcome for its callbacks, or null. This branch
+     *     is prepared even if it is read-only
      * @param handlerIsRunning whether the handler has not returned yet, for example because it flushed its response
      * @return the receipts of the prepared branches. The list may be incomplete if the run has failed
      */

@@ -34,18 +34,24 @@ public final class Call {
     private static final int MAX_REDIRECTS = 5;
 
     private final Request request;
+    /** This call's entry in the request's history, which shows whether an enclosing local transaction rolled back. */
     private final Effects.Effect effect;
     private final Map<String, String> traceHeaders;
+    /** Whether the call has ended or was cancelled. The results of a response that arrives later are discarded. */
     private final AtomicBoolean closed = new AtomicBoolean();
 
     // The results collected so far. They are added to the request only when the whole call has ended.
     private final List<Receipt> receipts = new ArrayList<>();
     private final Map<String, Ticket> tickets = new LinkedHashMap<>();
+    /** The holds that this call opened. The request must eventually ask their services to prepare or roll back. */
     private final List<RemoteHold> begun = new ArrayList<>();
+    /** Whether any response reported work to commit, either prepared or held. */
     private boolean wrote;
 
-    // Whether the call's writes will commit with the run. This field and {@code bodyError} are guarded by the run's
-    // monitor, because an asynchronous client may report a body error before the call ends.
+    /**
+     * Whether the call has writes that will commit with the run. This field and {@code bodyError} are guarded by the
+     * run's monitor, because an asynchronous client may report a body error before the call ends.
+     */
     private boolean writesCount;
     private Throwable bodyError;
 
@@ -56,11 +62,16 @@ public final class Call {
         effect = request.effects.begin();
     }
 
+    /** Begins a call for this thread's request. Returns null outside a run and in test mode. */
     public static Call begin() {
         Request request = Context.currentRequest();
         return request == null || request.run.role == RunState.Role.TEST ? null : new Call(request);
     }
 
+    /**
+     * Returns a signed header for a request that might bypass {@link #send}. With that header, the service prepares its
+     * work instead of committing it outside the transaction.
+     */
     public String fallbackHeader(String method) {
         return request.sender.sign(method, null, null).value();
     }
@@ -73,6 +84,10 @@ public final class Call {
         return request.run.terms.serializable();
     }
 
+    /**
+     * Sends the call and returns the final response. In a run that uses holds, this first waits for the request's other
+     * calls, because each call needs the tickets that the previous one returned.
+     */
     public <R> R send(URI uri, String method, Map<String, ? extends Collection<String>> headers, Transport<R> transport)
             throws IOException {
         Map<String, List<String>> all = Target.copy(headers);
@@ -108,6 +123,7 @@ public final class Call {
         throw new IOException(first + " has redirected more than " + MAX_REDIRECTS + " times");
     }
 
+    /** Sends the request to one URL, without following redirects, and collects the results from the response. */
     private <R> Exchange.Answer<R> exchange(Target target, Transport<R> transport) throws IOException {
         request.run.check();
         if (closed.get()) {
@@ -158,11 +174,15 @@ public final class Call {
         }
     }
 
+    /** Checks a response's header, and collects its receipts and tickets. */
     private void receive(Target target, Exchange.Answer<?> answer, Map<String, Ticket> known, CallLog.Entry logged) {
         ResponseHeader header = answer.header();
         int status = answer.response().status();
+
+        // Even a failed call reports where it read, because a later write to those databases could be a lost update.
         request.run.receipts.addProtectedReads(header.reads());
 
+        // Any reported failure prevents the commit. After a conflict, the application still receives the response.
         Failure failure = answer.failure(request.sender);
         if (failure != null) {
             ConcordatException e = request.run.fail(withBestAdvice(failure, logged, answer.source()));
@@ -179,10 +199,13 @@ public final class Call {
             throw missingReceipt(answer);
         }
 
+        // A gateway may answer 301, 307 or 308 without reaching the service, so those redirects need no header.
         boolean didNothing = header.equals(ResponseHeader.MISSING) && Target.isRedirectWithoutWork(status);
         if (status < 400 && !didNothing) {
             receipts.addAll(header.receipts(request.run.terms).orElseThrow(() -> missingReceipt(answer)));
         }
+
+        // In a serializable run, the service must also confirm that its reads will be checked for conflicts.
         request.confirmation.check(target, answer);
 
         header.tickets().forEach(ticket -> tickets.put(ticket.service(), ticket));
@@ -219,9 +242,13 @@ public final class Call {
     }
 
     /**
-     * Adds the call's results to the request, or discards them. The application assumes that a failed call had no
-     * effect, so none of its writes may commit, even those made before a redirect. A failed call that only read keeps
-     * its hold: if a GET returns 404 and the application then sends a POST, the POST depends on that read.
+     * Adds the call's results to the request, or discards them.
+     *
+     * <p>The application assumes that a failed call had no effect, so none of its writes may commit. For example, if a
+     * POST writes and redirects, and the redirected request fails, the POST's receipts are discarded.
+     *
+     * <p>A failed call that only read keeps its hold. If a GET returns 404 and the application then sends a POST, the
+     * POST depends on that read, so both must run in the same database transaction.
      */
     private void end(boolean succeeded) {
         boolean isAwaited;
@@ -237,6 +264,7 @@ public final class Call {
                 writesCount = wrote;
                 checkBody();
             } else if (isAwaited) {
+                // The discarded branches' reads will not be checked, so a serializable run can no longer succeed.
                 request.confirmation.droppedWork();
             }
             close();
@@ -246,6 +274,8 @@ public final class Call {
             return;
         }
 
+        // Roll back the holds that the discarded call opened. If the application may still base a write on the
+        // response, find out where those holds read, so that a lost update can be detected.
         boolean mayActOnResponse = isAwaited && request.run.failure() == null;
         if (mayActOnResponse) {
             begun.forEach(hold -> hold.dropAndLearnReads(request.sender));
@@ -254,6 +284,7 @@ public final class Call {
         }
     }
 
+    /** Records that the response body could not be read. This fails the run if the call's writes would commit. */
     public void bodyFailed(Throwable error) {
         synchronized (request.run) {
             bodyError = Objects.requireNonNull(error, "error");

@@ -11,9 +11,12 @@ import java.util.Map;
  * handler or transaction function runs, and can be propagated to tasks on other threads.
  *
  * @param request the request, or null for outside work
- * @param joined false for a task that was handed to an executor without {@code Concordat.propagate}
- * @param parents the threads that propagated the request to this thread, each mapped to the position in the request's
- *     {@link Effects} history at which it did so
+ * @param joined whether the thread takes part in the request. It is false for a task that was handed to an executor
+ *     without {@code Concordat.propagate}. Such a task's statements and calls are rejected, because they would commit
+ *     outside the transaction
+ * @param parents the threads that passed the request on to this thread, and when each did so, as a position in the
+ *     request's {@link Effects} history. If a thread starts a task inside a local transaction and then rolls back, this
+ *     shows that the task's calls and callbacks belonged to that transaction
  */
 public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
     public static final Context OUTSIDE = new Context(null, false, Map.of());
@@ -29,6 +32,8 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         if (context == null || context.request == null) {
             return context;
         }
+
+        // Record the hand-over in the history. The entry's origins are this thread and its parents.
         return new Context(context.request, context.joined && takesPart, context.request.effects.begin().origins);
     }
 
@@ -62,6 +67,7 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         return outer;
     }
 
+    /** Runs work with the given context, and then restores the thread's previous context. */
     public static <T, E extends Throwable> T call(Context context, Work<T, E> work) throws E {
         Context outer = enter(context);
         try {

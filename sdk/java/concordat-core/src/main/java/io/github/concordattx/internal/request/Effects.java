@@ -20,10 +20,16 @@ import java.util.function.Consumer;
 public final class Effects {
     /** One call, payload, callback, or task for another thread. */
     static final class Effect {
-        /** The thread that caused the effect and its parent threads, each with its position in the history. */
+        /**
+         * The threads responsible for the effect. The thread that caused it maps to the effect's position in the
+         * history. If that thread is running a task, the thread that created the task maps to the position at which it
+         * did so.
+         */
         final Map<Thread, Integer> origins = new HashMap<>(Context.current().parents());
 
+        /** Whether the effect adds work to the global commit, as a payload or a call that wrote does. */
         private boolean commitsSomething;
+        /** Whether a local transaction or savepoint around the effect was rolled back. */
         private volatile boolean rolledBack;
     }
 
@@ -40,6 +46,7 @@ public final class Effects {
             return origin != null && origin.rolledBack;
         }
 
+        /** Returns false for an after-commit callback whose local transaction was rolled back. */
         boolean isWanted() {
             return trigger != Trigger.COMMIT || !isUndone();
         }
@@ -50,10 +57,13 @@ public final class Effects {
         }
     }
 
+    /** All effects in the order in which they began. An effect's <em>position</em> is its index in this list. */
     private final List<Effect> history = new ArrayList<>();
+    /** The JSON payloads, by participant name. */
     private final Map<String, String> payloads = new LinkedHashMap<>();
     private final List<Callback> callbacks = new ArrayList<>();
 
+    /** Appends an effect of the current thread to the history. */
     synchronized Effect begin() {
         Effect effect = new Effect();
         effect.origins.put(Thread.currentThread(), history.size());
@@ -80,7 +90,9 @@ public final class Effects {
         callbacks.add(new Callback(code, trigger, trigger == Trigger.COMPLETION ? null : begin()));
     }
 
-    /** Begins the scope of a local transaction or savepoint of this thread. */
+    /**
+     * Marks the start of a local transaction or savepoint on this thread. Report its rollback to the returned scope.
+     */
     public synchronized Scope beginScope() {
         int start = history.size();
         Thread thread = Thread.currentThread();
@@ -98,14 +110,17 @@ public final class Effects {
         }
     }
 
+    /** Returns whether the run would commit a call or payload whose enclosing local transaction was rolled back. */
     synchronized boolean wouldCommitRolledBackWork() {
         return history.stream().anyMatch(effect -> effect.rolledBack && effect.commitsSomething);
     }
 
+    /** Returns whether the request added a payload or made a call that wrote. */
     public synchronized boolean commitSomething() {
         return history.stream().anyMatch(effect -> effect.commitsSomething);
     }
 
+    /** Returns whether any callback is waiting for the outcome. */
     synchronized boolean awaitOutcome() {
         return callbacks.stream().anyMatch(Callback::isWanted);
     }

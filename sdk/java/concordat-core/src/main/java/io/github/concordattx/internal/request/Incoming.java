@@ -32,10 +32,15 @@ import java.util.stream.Stream;
  */
 public final class Incoming implements Joined {
     final Request request;
+    /** The request's transaction header, from which the response's signature is derived. */
     private final SignedHeader header;
+    /** Called if the handler succeeds without a database or a call, which suggests that it uses an unwrapped pool. */
     private final Runnable onNoWork;
+    /** The registry of this replica's holds. It also counts the threads that transactional requests occupy. */
     private final Holder holder;
+    /** The exception that the handler threw, or null. A framework may still have turned it into a successful status. */
     private volatile Throwable handlerError;
+    /** The route pattern that the framework matched. It is used to log each warning only once per route. */
     private volatile String pattern = "";
 
     Incoming(Request request, SignedHeader header, Runnable onNoWork, Holder holder) {
@@ -72,6 +77,7 @@ public final class Incoming implements Joined {
         handlerError = Objects.requireNonNull(error, "error");
     }
 
+    /** Prepares, holds or rolls back the handler's work. A status of 0 means that the handler did not respond. */
     @Override
     public ServiceReply finish(int status) {
         boolean succeeded = status > 0 && status < 400;
@@ -88,8 +94,9 @@ public final class Incoming implements Joined {
                 return succeeded ? hold() : holdWithoutWrites();
             }
 
-            // If the handler threw but the response succeeded, checkSuccess has verified that the request only read. A
-            // serializable run would still prepare those reads, so roll back explicitly.
+            // An exception handler may have turned the handler's exception into a successful status. checkSuccess
+            // allows that only if the request did not write, and such a request normally has nothing to prepare. A
+            // serializable run prepares even read-only branches, however, so it needs an explicit rollback.
             boolean leavesNothing = !succeeded || (handlerError != null && request.run.terms.serializable());
             return leavesNothing ? rollBack() : response(prepare(), List.of(), false);
         });
@@ -111,7 +118,8 @@ public final class Incoming implements Joined {
     }
 
     /**
-     * Runs {@code ending} and signs its result. If the run has failed by then, the reply reports the failure instead.
+     * Ends the request's work by calling {@code ending}, and signs the header that it returns. If the run has failed by
+     * then, this rolls back and reports the failure instead. Either way, it ends the tracing span.
      */
     private ServiceReply conclude(int status, Supplier<ResponseHeader> ending) {
         try {
@@ -126,6 +134,7 @@ public final class Incoming implements Joined {
                 }
             }));
         } finally {
+            // A request without a hold was counted against the thread limit when it was admitted.
             if (!request.sender.tickets.areUsed()) {
                 holder.leaveWithoutHold();
             }
@@ -169,7 +178,7 @@ public final class Incoming implements Joined {
                 : !request.branches.haveWritten();
     }
 
-    /** Returns the receipts of the request's branches and of its calls. */
+    /** Prepares the request's branches, and returns their receipts together with the receipts from its calls. */
     private List<Receipt> prepare() {
         Branch watched = branchToWatch();
         List<Receipt> receipts = new ArrayList<>();
@@ -199,6 +208,8 @@ public final class Incoming implements Joined {
         for (HeldBranch held : request.heldCall.branches()) {
             held.keepCall(held.branch.equals(watched), handlerIsRunning());
         }
+
+        // A held call has no receipts of its own, but the receipts from its calls must be able to commit together.
         request.checkReceipts(List.of());
         request.end();
 
@@ -216,6 +227,7 @@ public final class Incoming implements Joined {
         // that those writes cannot commit. Roll back their holds now, before the next call can begin new ones.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
+            // The reads of those services are discarded too, so the response must not claim to be serializable.
             request.confirmation.withhold();
             request.sender.dropHoldsAndLearnReads();
             request.run.throwFailure();
@@ -236,8 +248,11 @@ public final class Incoming implements Joined {
     }
 
     /**
-     * Selects the branch to poll for the outcome, or returns null if no callback needs it. A branch that wrote is
-     * preferred: it is prepared anyway, whereas a read-only branch may be on a replica that cannot prepare.
+     * Selects the branch to poll for the outcome, or returns null if no callback needs the outcome. The cluster does
+     * not notify services, so a service learns the outcome by watching one of its prepared branches.
+     *
+     * <p>A branch that wrote is preferred: it is prepared anyway, whereas a read-only branch may be on a replica that
+     * cannot prepare.
      */
     private Branch branchToWatch() {
         if (!request.effects.awaitOutcome()) {
@@ -257,6 +272,7 @@ public final class Incoming implements Joined {
         return Context.current() != null && request.equals(Context.current().request());
     }
 
+    /** Rolls back the request, its hold and the holds that it began downstream. Returns a header without receipts. */
     private ResponseHeader rollBack() {
         request.close();
         if (request.hold() != null) {
@@ -267,6 +283,7 @@ public final class Incoming implements Joined {
         return response(List.of(), List.of(), false).withSerializable(request.confirmsLevel(false));
     }
 
+    /** Rolls back and reports the run's failure. The handler's response is replaced unless it is already an error. */
     private ServiceReply reportFailure(int status) {
         rollBack();
 
@@ -281,13 +298,16 @@ public final class Incoming implements Joined {
                 : new ServiceReply(signed, failure.status(), error.getMessage());
     }
 
+    /** Adds diagnostic information to the header, and signs it. */
     private String sign(ResponseHeader response) {
+        // If the run uses one database twice, this flag helps the caller to tell which services were involved.
         boolean isLeaf = !request.hasCalled() && request.branches.all().size() <= 1;
         return header.signResponse(response.withService(Objects.requireNonNullElse(holder.name, ""), isLeaf)
                 .withUnavailable(request.run.wasUnavailable())
                 .toString());
     }
 
+    /** Returns this service's ticket, if any, followed by the tickets that its own calls returned. */
     private List<Ticket> withChangedTickets(Ticket own) {
         return Stream.concat(Stream.ofNullable(own), request.sender.tickets.changed().stream())
                 .toList();

@@ -15,8 +15,12 @@ import java.util.function.Consumer;
 /**
  * Runs a service's callbacks in the background once the outcome is known. Services are not notified of the outcome, so
  * the watcher polls one of the request's prepared branches until it is settled.
+ *
+ * <p>A committed branch leaves a marker row behind. If the branch is no longer prepared and its marker is absent, it
+ * has rolled back. Markers are eventually deleted, so this reasoning is valid only for a limited time.
  */
 public final class OutcomeWatcher {
+    /** The watchers whose callbacks have not finished yet. */
     private static final Set<OutcomeWatcher> OPEN = ConcurrentHashMap.newKeySet();
 
     private final Request request;
@@ -28,11 +32,13 @@ public final class OutcomeWatcher {
         this.callbacks = callbacks;
     }
 
+    /** Takes over the request's callbacks, and starts polling the given prepared branch. */
     static void watch(Request request, Branch branch) {
         OutcomeWatcher watcher = new OutcomeWatcher(request, request.effects.takeCallbacks());
         OPEN.add(watcher);
 
-        // A held branch has the timeout of the call that began it.
+        // The marker is kept for MARKER_LIFE after the branch's timeout. In a hold, the first call set that timeout, so
+        // it may expire earlier than this request's.
         long timeLeft = request.hold() == null
                 ? request.run.timeLeft()
                 : Math.min(request.run.timeLeft(), request.hold().timeLeft());
@@ -54,6 +60,7 @@ public final class OutcomeWatcher {
         Timers.after(0, () -> watcher.complete(Outcome.ABORT));
     }
 
+    /** Waits for all pending callbacks, so that a shutdown does not lose them. */
     public static void awaitAll() {
         try {
             for (OutcomeWatcher watcher : OPEN) {
@@ -64,6 +71,9 @@ public final class OutcomeWatcher {
         }
     }
 
+    /**
+     * Queries the outcome after {@code pause} milliseconds, and repeats with backoff until the time {@code markerEnds}.
+     */
     @SuppressWarnings("FutureReturnValueIgnored")
     private void poll(Branch branch, long markerEnds, long pause) {
         Timers.after(pause, () -> {

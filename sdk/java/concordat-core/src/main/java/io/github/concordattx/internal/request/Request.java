@@ -36,22 +36,32 @@ import java.util.stream.Stream;
  *
  * <p>Several threads may use a request. It is guarded by the monitor of its {@link RunState}, so that no work can begin
  * after the run has failed or the request has ended. That monitor is never held while waiting for a branch.
+ *
+ * <p>While the application's code runs, data sources and HTTP clients add their work to the request. If that code
+ * succeeds, {@link #finishWork} stops further work and {@link #prepare} prepares the branches. {@link #close} then
+ * returns the connections, and rolls back whatever was not prepared.
  */
 public final class Request {
+    /** The run's identity and remaining time, and its failure, if any. */
     public final RunState run;
+    /** Signs outgoing calls, and tracks the holds that they begin in other services. */
     public final Sender sender;
+    /** The calls, payloads and callbacks, none of which a database rollback can undo. */
     public final Effects effects = new Effects();
     public final Branches branches;
+    /** A record of the outgoing calls, used only for reports and error messages. */
     public final CallLog calls = new CallLog();
 
     /** The context class loader of the thread that began the request, which may be null. */
     public final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
-    /** The hold's view of this request. It is used only if the request is a call in a hold. */
+    /** Collects the work that outlives this request if the service holds its branches open. Unused without a hold. */
     final HeldCall heldCall;
 
+    /** In a serializable run, tracks whether the reads of all called services will be checked for conflicts. */
     final Confirmation confirmation;
 
     private final Thread creator = Thread.currentThread();
+    /** Rolls back the branches when the run times out. */
     private final Future<?> timer;
 
     private boolean usedDatabase;
@@ -89,7 +99,10 @@ public final class Request {
         branches.all().forEach(Branch::rollback);
     }
 
-    /** Opens a session for an application connection, creating the request's branch for that pool if necessary. */
+    /**
+     * Attaches one of the application's JDBC connections to the request's branch for its pool, creating the branch if
+     * necessary. The returned session executes that connection's statements in the branch.
+     */
     public Session open(Handle handle) throws SQLException {
         LocalBranch local;
         synchronized (run) {
@@ -109,6 +122,7 @@ public final class Request {
         return called;
     }
 
+    /** Returns whether the request has used a wrapped pool or called a service. */
     boolean hasWorked() {
         synchronized (run) {
             return called || usedDatabase;
@@ -124,7 +138,7 @@ public final class Request {
      */
     boolean confirmsLevel(boolean keepsWork) {
         synchronized (run) {
-            // A call also counts as in progress if its response bypassed the library.
+            // If a response bypassed the library, its call was never checked, and still counts as in progress.
             return confirmation.coversCalls() && callsInProgress == 0 && (keepsWork || !hasWorked());
         }
     }
@@ -135,6 +149,7 @@ public final class Request {
      */
     private long poolWait() {
         synchronized (run) {
+            // The one branch is the branch that is about to connect. A service cannot know what its caller has locked.
             boolean holdsNothing = run.role != RunState.Role.SERVICE
                     && !called
                     && branches.all().size() == 1;
@@ -177,6 +192,10 @@ public final class Request {
         }
     }
 
+    /**
+     * Allows the request to use a database in which the run has another branch, which is normally an error. The
+     * database checks for such a branch when a new one begins, so this must precede the first statement.
+     */
     public void declareIndependent() {
         synchronized (run) {
             if (run.terms.serializable()) {
@@ -191,7 +210,10 @@ public final class Request {
         }
     }
 
-    /** Waits for the statements that other threads have begun, and refuses further work. */
+    /**
+     * Called when the application's code has succeeded. Waits for statements on other threads, refuses further work,
+     * and fails the run if committing would not produce the result that the application expects.
+     */
     public void finishWork() {
         synchronized (run) {
             run.endAfterStatements();
@@ -212,6 +234,8 @@ public final class Request {
                                 + " transaction",
                         null);
             }
+
+            // Some problems, such as a dirty read between local transactions, matter only if the request succeeds.
             run.failIfSuccessIsForbidden();
         }
     }
@@ -219,7 +243,8 @@ public final class Request {
     /**
      * Prepares the holds that this request began, and then its own branches. Call this after {@link #finishWork}.
      *
-     * @param watched the branch that must be prepared even if it is read-only, or null
+     * @param watched the branch that a service will poll for the outcome, and that must therefore be prepared even if
+     *     it is read-only; or null
      * @param early whether the handler is still running, for example because it flushed its response
      * @return the receipts of the request's own branches. The list may be incomplete if the run has failed
      */
@@ -270,6 +295,11 @@ public final class Request {
      * Fails the run if it read and wrote one database in separate branches. Suppose that one call reads a balance of 10
      * and the next writes 11. Without a hold, these are two database transactions, so even SERIALIZABLE would lose a
      * concurrent update (L3).
+     *
+     * <p>Only <em>protected reads</em> count, meaning reads at an isolation level that promises to prevent lost
+     * updates.
+     *
+     * @param further receipts to check in addition to those already recorded in the run
      */
     void checkProtectedReads(List<Receipt> further) {
         List<String> reads = run.receipts.protectedReads();
@@ -305,6 +335,7 @@ public final class Request {
         branches.all().forEach(Branch::close);
     }
 
+    /** Takes over the callbacks of an earlier call in the hold. Local rollbacks have already been applied to them. */
     private void inheritCallbacks(List<Consumer<Outcome>> callbacks) {
         callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));
     }

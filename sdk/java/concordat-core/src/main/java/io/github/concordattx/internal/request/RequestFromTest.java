@@ -7,6 +7,9 @@ import io.github.concordattx.internal.wire.ServiceReply;
 /**
  * A request made by a test client inside a test-mode run. Its handler shares that run's connections, so that it can see
  * the test's uncommitted data (L13).
+ *
+ * <p>In production, a failed request rolls back its own branch, and the caller may continue. Here the request has no
+ * branch of its own. If it fails after making changes, the whole run is therefore prevented from committing.
  */
 final class RequestFromTest implements Joined {
     private final Request request;
@@ -18,6 +21,7 @@ final class RequestFromTest implements Joined {
         changesBefore = countChanges();
     }
 
+    /** Counts the run's writes and callbacks so far. An increase shows that the handler has changed something. */
     private int countChanges() {
         int writes = request.branches.all().stream()
                 .mapToInt(Branch::writeStatements)

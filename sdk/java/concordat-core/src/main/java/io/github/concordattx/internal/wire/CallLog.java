@@ -70,7 +70,11 @@ public final class CallLog {
             return hasEnded() && isUnanswered && header.equals(ResponseHeader.MISSING);
         }
 
-        /** Returns whether the call may have left a branch in a database that its response does not name. */
+        /**
+         * Returns whether the call may have left a branch in a database that its response does not name. That is
+         * possible if the service holds a branch open, or is not a <em>leaf</em>, meaning a service that made no calls
+         * and used at most one pool.
+         */
         private boolean mayHideBranch() {
             return !header.leaf() || !header.tickets().isEmpty();
         }
@@ -93,22 +97,33 @@ public final class CallLog {
         return List.copyOf(entries);
     }
 
-    /** Returns advice for a second-call failure reported by a service, if the log reveals its cause. */
+    /**
+     * Returns advice for a second-call failure reported by a service, if the log reveals its cause.
+     *
+     * @param second the call that failed
+     * @param participant the database that the run used twice
+     * @param usedPool whether this request has also used a database itself
+     */
     public Optional<String> adviceAfterSecondCall(Entry second, String participant, RunState run, boolean usedPool) {
         List<Entry> others = all().stream().filter(call -> !call.equals(second)).toList();
 
+        // In the simplest case, another call's response names the same database.
         Optional<Entry> first =
                 others.stream().filter(call -> call.hasUsed(participant)).findFirst();
         if (first.isPresent()) {
-            // Only the service knows why it has not used a hold.
+            // If the run asked for holds, keep the service's own advice, because only the service knows why no hold
+            // helped.
             return run.holding == Holding.NOT_ASKED
                     ? Optional.of(adviceForPair(first.get().header, second.header))
                     : Optional.empty();
         }
+
+        // An earlier request to the same host went unanswered, and has probably left the first branch behind.
         if (others.stream().anyMatch(call -> call.host.equals(second.host) && call.lostResponse())) {
             return Optional.of(REPEATED);
         }
 
+        // Otherwise, reason by elimination. That works only if no part of the run is hidden from this request.
         boolean seesWholeRun = run.role == RunState.Role.CALLER
                 && second.header.leaf()
                 && others.stream().allMatch(Entry::hasEnded);
@@ -116,6 +131,7 @@ public final class CallLog {
             return Optional.empty();
         }
 
+        // If nothing else can have used the database, the failed call must itself have been delivered twice.
         boolean mayShareDatabase = usedPool || others.stream().anyMatch(Entry::mayHideBranch);
         return Optional.of(mayShareDatabase ? Holding.ON.adviceForSecondCall() : REPEATED);
     }

@@ -17,6 +17,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     /**
      * The kinds of failure, named as they appear in reports. If a request fails more than once, it keeps the
      * highest-ranked failure, and the earliest among equals.
+     *
+     * <p>Conflicts rank lowest, so that a failure that a retry cannot fix is never hidden by one that it can.
      */
     public enum Kind {
         OTHER_CONFLICT("conflict", 0),
@@ -24,10 +26,14 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         SERIALIZATION_FAILURE("conflict serialization", 0),
         LOST_HOLD("conflict lost-hold", 0),
         LOCK_TIMEOUT("conflict lock-timeout", 1),
+        /** The run used one database in two separate database transactions. */
         SECOND_CALL("second-call", 2),
+        /** A call succeeded without valid receipts, so its work may have committed outside the transaction. */
         MISSING_RECEIPT("missing-receipt", 3),
+        /** Any other failure that a retry would not fix. */
         ROLLBACK_ONLY("rollback-only", 4);
 
+        /** The text that follows "failed" in the response header. */
         private final String words;
         public final int rank;
 
@@ -36,7 +42,9 @@ public record Failure(Kind kind, String participant, String message, Throwable c
             this.rank = rank;
         }
 
-        /** Parses the value of a receipts header that reports a failure. */
+        /**
+         * Parses a header value that reports a failure. An unknown kind is retryable only if it is labeled a conflict.
+         */
         public static Kind parse(String value) {
             if (value.matches("failed second-call " + Receipt.PARTICIPANT)) {
                 return SECOND_CALL;
@@ -108,6 +116,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         }
 
         if (kind == Kind.SECOND_CALL) {
+            // Prefer the service's advice if the cause may lie in its hold, its own calls or its use of several pools,
+            // none of which the sender can see. The header value is "failed second-call PARTICIPANT".
             boolean serviceKnowsMore = holding == Holding.ON || !header.leaf();
             String advice =
                     serviceKnowsMore && !header.reason().isEmpty() ? header.reason() : holding.adviceForSecondCall();
@@ -135,10 +145,14 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return new Failure(kind, participant, refusal, null);
     }
 
+    /** Returns a copy that names the participant in which the failure occurred. */
     Failure at(String where) {
         return new Failure(kind, where, message, cause);
     }
 
+    /**
+     * Returns the response header that reports this failure. For {@code reads}, see {@link Receipts#protectedReads}.
+     */
     public ResponseHeader header(List<String> reads) {
         ResponseHeader header = kind == Kind.SECOND_CALL
                 ? new ResponseHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
@@ -150,6 +164,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return kind.isConflict();
     }
 
+    /** Returns the HTTP status that replaces a handler's successful status. */
     public int status() {
         return isConflict() || kind == Kind.SECOND_CALL ? 409 : 500;
     }

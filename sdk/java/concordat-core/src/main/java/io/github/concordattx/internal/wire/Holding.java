@@ -29,6 +29,7 @@ public enum Holding {
     /** The libraries for all languages use this exact wording. */
     private static final String RISK = "can lose updates";
 
+    /** The first part of the advice. {@link #withIndependence} completes its last sentence. */
     private final String remedy;
 
     Holding(String remedy) {
@@ -44,6 +45,7 @@ public enum Holding {
                 "Two services, a service and the caller, or two pools use the same database, and a hold cannot join them");
     }
 
+    /** Appends the last resort, which is to allow several branches in one database by declaring them independent. */
     static String withIndependence(String remedy) {
         return remedy + ": let one of them do the work. Independent branches do not see each other's writes,"
                 + " wait for each other's locks, and " + RISK

@@ -38,9 +38,13 @@ public record ResponseHeader(
         boolean leaf) {
     public static final String HEADER = "Concordat-Receipts";
 
+    /** The request prepared no branch. */
     public static final String NONE = "none";
+    /** The replica is stopping or has no free thread. The handler did not run, and the sender should resend. */
     public static final String BUSY = "busy";
+    /** Another replica has the run's hold, so the sender should resend. The responding replica's id follows. */
     public static final String ELSEWHERE = "elsewhere ";
+    /** The service refused to join the transaction, for example because the signature is invalid. */
     public static final String REFUSED = "refused";
 
     /** The maximum length of a reason, which limits how much text a service can add to its caller's error. */
@@ -106,6 +110,7 @@ public record ResponseHeader(
         return new ResponseHeader(value, List.of(), "", List.of(), false);
     }
 
+    /** Formats receipts as a header value: their count, followed by the receipts, separated by spaces. */
     public static String valueOf(List<Receipt> receipts) {
         return receipts.isEmpty()
                 ? NONE
@@ -113,6 +118,9 @@ public record ResponseHeader(
                         + receipts.stream().map(Receipt::toString).collect(Collectors.joining(" "));
     }
 
+    /**
+     * Parses a header. If its parameters are invalid, the result is {@link #MALFORMED}, unless it reports a failure.
+     */
     public static ResponseHeader parse(String text) {
         String value = text.split(";", 2)[0];
         try {
@@ -156,6 +164,8 @@ public record ResponseHeader(
                         && receipt.id().equals(run.id())
                         && receipt.run().equals(run.run()))
                 .toList();
+
+        // Formatting the list again reproduces the value only if the count was right and no receipt was filtered out.
         boolean complete = receipts.size() <= Receipts.MAX && valueOf(receipts).equals(value);
         return complete ? Optional.of(receipts) : Optional.empty();
     }

@@ -10,6 +10,10 @@ import java.util.function.Consumer;
  *
  * <p>An application can catch any exception, so throwing one is not enough to stop a commit. The library also records
  * each failure here, and checks the record before further work and before it prepares.
+ *
+ * <p>There are three ways to record a problem. {@link #fail} and {@link #refuse} fail the run at once, and can replace
+ * a less serious failure. {@link #failUnlessFailed} never replaces a failure. {@link #forbidSuccess} lets the request
+ * continue, and fails the run only if the application later reports success.
  */
 public final class RunState {
     /**
@@ -51,8 +55,10 @@ public final class RunState {
     /** Logs a warning, at most once per route or transaction name. */
     private volatile Consumer<String> warnings = remark -> {};
 
+    /** Whether the run's first failure was an exception from a nested transaction function. */
     private volatile boolean failedInNestedFunction;
     private volatile boolean timedOut;
+    /** Whether the request has stopped accepting statements, calls and callbacks. */
     private volatile boolean ended;
 
     public RunState(Role role, Terms terms, Holding holding) {
@@ -103,10 +109,12 @@ public final class RunState {
         return Math.max(MIN_POOL_WAIT, terms.lockTimeout());
     }
 
+    /** Records a failure if the run has timed out. This method does not throw. */
     public void checkTimeout() {
         checkTimeoutOf(deadline);
     }
 
+    /** Like {@link #checkTimeout}, for another deadline on the same clock, such as the deadline of a hold. */
     public synchronized void checkTimeoutOf(long end) {
         if (failure == null && Timers.now() >= end) {
             timedOut = true;
@@ -132,6 +140,7 @@ public final class RunState {
         }
     }
 
+    /** Throws the recorded failure, if there is one. */
     public void throwFailure() {
         if (failure != null) {
             throw failure.toException(id, null);
@@ -150,7 +159,10 @@ public final class RunState {
         }
     }
 
-    /** Forbids the commit, because the outer function may catch the exception and return. */
+    /**
+     * Fails the run after a nested transaction function threw. The outer function might otherwise catch the exception
+     * and commit the partial work.
+     */
     public synchronized void nestedFunctionFailed(Throwable thrown) {
         checkTimeout();
         if (failure == null) {
@@ -193,6 +205,7 @@ public final class RunState {
         checkOpen();
     }
 
+    /** Throws if the request has ended. Unlike {@link #check}, this ignores failures. */
     public void checkOpen() {
         if (ended) {
             throw new ConcordatException.NoTransaction(

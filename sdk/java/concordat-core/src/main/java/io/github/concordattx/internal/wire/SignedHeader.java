@@ -7,8 +7,11 @@ import java.util.Optional;
  * The signed transaction header of one call. Response signatures are derived from it, so a response cannot be replayed
  * for a different call.
  *
+ * @param terms the run's identity and time limits
  * @param tickets the tokens that identify the run's open holds, or null if the sender does not ask for a hold
- * @param end whether to prepare or roll back the service's hold, or null for an ordinary call
+ * @param end whether to prepare or roll back the service's hold, or null for an application call
+ * @param content the text of the header without its signature
+ * @param key the key that signed the request, which also signs the response
  */
 public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, String signature, Keys.Key key) {
     public enum End {
@@ -17,10 +20,14 @@ public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String co
     }
 
     public static final String HEADER = "Concordat-Transaction";
+    /** The maximum number of tickets or participants in one header parameter. */
     static final int MAX_LIST = 64;
     static final String SEPARATOR = ";sig=";
 
-    /** Returns a copy that forbids redirects, for a client that might follow one without the library noticing. */
+    /**
+     * Returns a copy that forbids the service to redirect. It is used for a client that might follow a redirect by
+     * itself, which would lose the receipts in the redirect response.
+     */
     public SignedHeader withNoRedirect(String method) {
         String longer = content + ";no-redirect";
         return new SignedHeader(terms, tickets, end, longer, key.sign(Signing.requestMessage(method, longer)), key);

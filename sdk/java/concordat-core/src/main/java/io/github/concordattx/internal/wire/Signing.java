@@ -34,6 +34,7 @@ public final class Signing {
             "leaf",
             "unavailable");
     private static final Pattern END = Pattern.compile("prepare|drop");
+    /** The tolerated difference between the clocks of caller and service, in milliseconds. */
     private static final long CLOCK_SKEW = 30_000;
     private static final Pattern NAME = Pattern.compile("(" + Receipt.ID + "):(" + Receipt.RUN + ")");
     private static final Pattern NUMBER = Pattern.compile("[0-9]{1,15}");
@@ -41,6 +42,10 @@ public final class Signing {
 
     private Signing() {}
 
+    /**
+     * Builds and signs a header. Its {@code call} parameter is a nonce, which gives every request a different
+     * signature. See {@link SignedHeader} for the arguments.
+     */
     public static SignedHeader sign(String method, Terms terms, List<Ticket> tickets, End end, Keys.Key key) {
         String content = terms.name() + ";timeout=" + terms.timeout() + ";lock-timeout=" + terms.lockTimeout()
                 + ";expires=" + terms.expires() + ";call=" + Names.random(16)
@@ -103,11 +108,13 @@ public final class Signing {
         return parameters;
     }
 
+    /** Parses the run's identity and limits, and checks that the header is valid at the Unix time {@code now}. */
     private static Terms terms(String run, Map<String, String> parts, long now) {
         Matcher name = NAME.matcher(run);
         require(name.matches(), "the header Concordat-Transaction is malformed: it must start with ID:RUN");
         parameter(parts, "call", CALL);
 
+        // No run lasts longer than MAX_TIMEOUT, so also reject an expiry time that lies further in the future.
         long expires = Long.parseLong(parameter(parts, "expires", NUMBER));
         long validFrom = expires - Terms.MAX_TIMEOUT - CLOCK_SKEW;
         long validUntil = expires + CLOCK_SKEW;

@@ -15,6 +15,7 @@ import java.util.regex.Pattern;
 /** The destination, method and application headers of an outgoing request. */
 public record Target(URI uri, String method, Map<String, List<String>> headers, boolean hasBody) {
     private static final Set<Integer> REDIRECTS = Set.of(301, 302, 303, 307, 308);
+    /** Headers that describe the body, and must be removed along with it. */
     private static final Pattern OF_BODY =
             Pattern.compile("(?i)content-.*|transfer-encoding|expect|trailer|(repr-)?digest");
     /** Headers that could make a gateway answer from its cache, or reject the request as a duplicate. */
@@ -69,6 +70,7 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
                             + describe(next) + " directly");
         }
 
+        // As in browsers, 303 turns any method but HEAD into a GET, while 301 and 302 do so only for a POST.
         int status = response.status();
         boolean becomesGet = status == 303 ? !method.equals("HEAD") : status < 303 && method.equals("POST");
         return becomesGet
@@ -76,7 +78,10 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
                 : new Target(next, method, headers, hasBody);
     }
 
-    /** Returns the request that ends a hold. OPTIONS runs no business logic, even if a proxy removes our header. */
+    /**
+     * Returns the target for the request that asks this service to prepare or roll back its hold. It uses OPTIONS, so
+     * that no business logic runs even if a proxy removes the transaction header.
+     */
     public Target toEndOfHold() {
         Map<String, List<String>> kept = without(OF_BODY);
         kept.keySet().removeIf(OF_ONE_REQUEST.asMatchPredicate());

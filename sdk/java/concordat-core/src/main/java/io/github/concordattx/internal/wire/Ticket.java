@@ -17,8 +17,9 @@ import java.util.stream.Collectors;
  */
 public record Ticket(String service, String state) {
     public static final String NAME = "[A-Za-z0-9._-]{1,64}";
+    /** The maximum number of services that can have a hold in one run. */
     public static final int MAX_IN_RUN = 32;
-    /** The service is waiting for the call that carries this ticket. */
+    /** The service is further up the call chain. A call back to it cannot use its hold, which is still occupied. */
     public static final String BUSY = "busy";
     /** The service has prepared the hold and returned its receipts. */
     public static final String DONE = "done";
@@ -47,10 +48,12 @@ public record Ticket(String service, String state) {
         return tickets.stream().map(Ticket::toString).collect(Collectors.joining("+"));
     }
 
+    /** Returns whether the ticket refers to a call in an open hold, as opposed to being "busy" or "done". */
     public boolean namesStep() {
         return state.contains(".");
     }
 
+    /** Returns whether the replica with the given id issued this ticket. */
     public boolean isFrom(String holder) {
         return state.startsWith(holder + ".");
     }

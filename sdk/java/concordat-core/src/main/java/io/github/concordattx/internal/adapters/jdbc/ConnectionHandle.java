@@ -25,6 +25,7 @@ import java.util.regex.Pattern;
  * branch. Outside a run, it uses an ordinary pooled connection. State that outlives a run is kept in a {@link Handle}.
  */
 public final class ConnectionHandle implements InvocationHandler {
+    /** Matches statements that change the session beyond the current transaction, such as SET ROLE or USE. */
     private static final Pattern SETTING =
             Pattern.compile("(?i)\\s*+(SET(?!\\s+(LOCAL|TRANSACTION|CONSTRAINTS)\\b)|USE)\\b");
 
@@ -48,9 +49,13 @@ public final class ConnectionHandle implements InvocationHandler {
      */
     public static Connection open(Pool pool, boolean strict) throws SQLException {
         Context context = Context.current();
+
+        // An id generator gets an unwrapped connection. If its reservation rolled back, ids would be handed out twice.
         if (context != null && context.joined() && IdGenerators.isCalling(pool, context.request().classLoader)) {
             return pool.dataSource.getConnection();
         }
+
+        // A plain pool's connections are interchangeable, so inside a run the branch's connection can serve them all.
         if (pool.isPlain()) {
             return new ConnectionHandle(new Handle(pool, null), strict).connect();
         }
@@ -62,6 +67,7 @@ public final class ConnectionHandle implements InvocationHandler {
                 : new ConnectionHandle(new Handle(pool, connection), strict).connect();
     }
 
+    /** Joins the branch or acquires a pooled connection now, so that errors surface in getConnection as usual. */
     private Connection connect() throws SQLException {
         try {
             if (route() == null) {
@@ -78,10 +84,17 @@ public final class ConnectionHandle implements InvocationHandler {
         return handle.owns(connection);
     }
 
-    /** Returns the session to use for the current JDBC call, or null outside a run. */
+    /**
+     * Returns the session to use for the current JDBC call, or null outside a run. A {@link Session} executes this
+     * connection's statements in a branch. The application can keep a connection open across runs, so this method
+     * leaves the previous session and opens a new one whenever the thread's request has changed.
+     */
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
+            // A thread without a context must not silently commit outside the transaction. Unless the run has returned
+            // to its caller or the work is marked as outside work, stay in the session, which rejects statements once
+            // its request has ended.
             if (request == null && !Context.isOutside() && !owner.hasReturnedToCaller()) {
                 return session; // The connection was passed to another thread, or kept after its request.
             }
@@ -115,6 +128,7 @@ public final class ConnectionHandle implements InvocationHandler {
         };
     }
 
+    /** Executes a JDBC method inside or outside a run, and wraps any statement that it creates. */
     private Object dispatch(Method method, Object[] args) throws SQLException {
         if (handle.isClosed()) {
             if (method.getName().equals("isValid")) {
@@ -141,6 +155,8 @@ public final class ConnectionHandle implements InvocationHandler {
             current.opened(statement);
         }
         String sql = args != null && args[0] instanceof String text ? text : "";
+
+        // A branch's first statement may be able to share a round trip with the SQL that begins the branch.
         boolean isPreparedWithoutOptions = method.getName().equals("prepareStatement") && args.length == 1;
         boolean mayBeFirst = current != null && isPreparedWithoutOptions && current.mayMergeBegin();
         FirstStatement first = mayBeFirst ? new FirstStatement(current, statement, sql) : null;
@@ -148,6 +164,10 @@ public final class ConnectionHandle implements InvocationHandler {
                 method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql, first));
     }
 
+    /**
+     * Forwards a method to the pooled connection, and records the state that matters if the connection later enters a
+     * run. A rollback with an argument only returns to a savepoint, so it leaves the transaction open.
+     */
     private Object outside(Method method, Object[] args) throws SQLException {
         Object result = Proxies.call(handle.own(), method, args);
         switch (method.getName()) {
@@ -172,6 +192,7 @@ public final class ConnectionHandle implements InvocationHandler {
         }
     }
 
+    /** Handles a method inside a run. Transaction control is emulated, because a real commit would end the branch. */
     private Object inside(Session current, Method method, Object[] args) throws SQLException {
         switch (method.getName()) {
             case "setAutoCommit" -> {
@@ -199,6 +220,7 @@ public final class ConnectionHandle implements InvocationHandler {
         return null;
     }
 
+    /** Handles the remaining methods inside a run. Getters report the emulated state, not the physical connection's. */
     private Object ask(Session current, Method method, Object[] args) throws SQLException {
         Work<Object, SQLException> driver = () -> Proxies.call(current.connection, method, args);
         return switch (method.getName()) {

@@ -34,6 +34,7 @@ final class FirstStatement {
     private static final Set<String> RESULT_GETTERS =
             Set.of("getResultSet", "getUpdateCount", "getLargeUpdateCount", "getMoreResults");
 
+    /** A recorded call such as {@code setInt(1, 42)}, to be replayed on the substitute. */
     private record Binding(Method setter, List<Object> args) {}
 
     private final Session session;
@@ -41,6 +42,7 @@ final class FirstStatement {
     private final String sql;
     private final Map<Integer, Binding> bindings = new HashMap<>();
 
+    /** Whether the application has so far done nothing with the statement but bind immutable values. */
     private boolean onlyBound = true;
     /** The combined statement if the latest execution used it, or null. Another thread may cancel it. */
     private volatile PreparedStatement substitute;
@@ -96,13 +98,17 @@ final class FirstStatement {
                 || value.getClass().getPackageName().equals("java.time");
     }
 
-    /** Wraps a no-argument execute call in a {@link BeginCarrier} if the statement is eligible. */
+    /**
+     * Returns the work for a no-argument execute call. For an eligible statement, this is a {@link BeginCarrier}, which
+     * lets the branch add its prefix. Otherwise it is {@code alone}, which executes the original statement.
+     */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
         boolean qualifies = onlyBound && isSingleAndFullyBound() && onlyCounts(method, text) && hasDefaultOptions();
         return qualifies ? new BeginCarrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
     }
 
+    /** Returns the value that the named execute method would have returned on the original statement. */
     private Object result(String method) throws SQLException {
         return switch (method) {
             case "executeUpdate" -> substitute.getUpdateCount();
@@ -137,6 +143,7 @@ final class FirstStatement {
         return !original.isClosed() && original.getQueryTimeout() == 0 && original.getFetchSize() == 0;
     }
 
+    /** Prepares the combined statement, and binds the application's parameters after those of the prefix. */
     private PreparedStatement prepareSubstitute(String prefix, int prefixParameters) throws SQLException {
         onlyBound = false;
         closeSubstitute();

@@ -24,6 +24,7 @@ import java.util.Set;
  * cannot work in a branch.
  */
 final class StatementHandle implements InvocationHandler {
+    /** The ResultSet methods that move the cursor, and may therefore fetch rows from the database. */
     private static final Set<String> MOVES = Set.of("next", "previous", "first", "last", "absolute", "relative");
 
     private final ConnectionHandle handle;
@@ -32,6 +33,7 @@ final class StatementHandle implements InvocationHandler {
 
     private final Connection connection;
     private final Statement statement;
+    /** The SQL of a prepared or callable statement, or "" for a plain statement. */
     private final String prepared;
     /** Non-null only if the statement may be sent together with the SQL that begins its branch. */
     private final FirstStatement first;
@@ -66,6 +68,8 @@ final class StatementHandle implements InvocationHandler {
 
         String sql = args != null && args[0] instanceof String given ? given : prepared;
         if (name.startsWith("execute")) {
+            // A statement is tied to the physical connection that created it. If the application's connection has since
+            // entered or left a run, the statement would execute in the wrong transaction.
             boolean moved = !Objects.equals(handle.route(), origin) || (origin == null && !handle.owns(connection));
             if (moved) {
                 throw new SQLException("this statement was created in another transaction or outside any, and would"
@@ -85,6 +89,7 @@ final class StatementHandle implements InvocationHandler {
         return result instanceof ResultSet rows ? wrap(rows, self) : result;
     }
 
+    /** Handles a method inside a run. {@code driver} invokes the same method on the underlying statement. */
     private Object inside(String name, String sql, Object[] args, Work<Object, SQLException> driver)
             throws SQLException {
         switch (name) {
@@ -94,6 +99,7 @@ final class StatementHandle implements InvocationHandler {
                 return origin.execute(text, statement, mayBeFirst ? first.execution(name, text, driver) : driver);
             }
             case "executeBatch", "executeLargeBatch" -> {
+                // Scan the batch as one string. The newline keeps a trailing comment from hiding the next statement.
                 text = origin.parse(prepared + "\n;" + String.join("\n;", batch), Map.of());
                 batch.clear();
                 return origin.execute(text, statement, driver);
@@ -145,6 +151,7 @@ final class StatementHandle implements InvocationHandler {
         }
     }
 
+    /** Proxies a result set, because fetching can hit a conflict and an updatable result set can write. */
     private ResultSet wrap(ResultSet rows, Object owner) {
         return Proxies.create(ResultSet.class, (self, method, args) -> {
             Work<Object, SQLException> driver = () -> Proxies.call(rows, method, args);

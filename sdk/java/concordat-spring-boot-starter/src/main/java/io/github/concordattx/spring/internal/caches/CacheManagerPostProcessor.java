@@ -52,7 +52,10 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
     private Cache wrap(Cache cache) {
         Cache inRun = new TransactionalCache(cache, pending);
         return proxy(cache, (self, method, args) -> {
+            // Even outside a run, first evict the entries that runs have changed and may have committed by now.
             pending.repeat(cache);
+
+            // Inside a run, methods of the Cache interface go to the transactional view. All others go to the cache.
             Method operation = Concordat.inTransaction()
                     ? ClassUtils.getMethodIfAvailable(Cache.class, method.getName(), method.getParameterTypes())
                     : null;
@@ -86,6 +89,7 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
         enhancer.setCallbackType(InvocationHandler.class);
         Class<?> subclass = enhancer.createClass();
 
+        // Objenesis skips the constructor, so copy the fields that the cache's final methods may read.
         Factory proxy = (Factory) new SpringObjenesis().newInstance(subclass);
         proxy.setCallback(0, handler);
         BeanProxies.shareFinalFields(cache, proxy);

@@ -68,6 +68,7 @@ public final class HibernateCaches implements ServiceContributor {
         });
     }
 
+    /** Wraps a region of cached entities and collections. Its access strategies share one record of changed keys. */
     private static DomainDataRegion wrapRegion(DomainDataRegion region, RegionFactory clock) {
         OpenChanges changes = new OpenChanges(clock::nextTimestamp);
         Map<CachedDomainDataAccess, CachedDomainDataAccess> wrapped = new ConcurrentHashMap<>();
@@ -87,6 +88,8 @@ public final class HibernateCaches implements ServiceContributor {
     /** Wraps the cache access strategy for one type of entity, collection or natural id. */
     private static CachedDomainDataAccess wrapAccess(CachedDomainDataAccess access, OpenChanges changes) {
         return proxy(access, (method, args, original) -> {
+            // Outside a run, use the cache as usual, except for keys that a run has changed and may commit at any
+            // moment. The key is args[1] in methods that take a session first, and args[0] in the others.
             if (!Concordat.inTransaction()) {
                 return switch (method) {
                     case "get" -> changes.contains(args[1]) ? null : original.call();
@@ -138,6 +141,7 @@ public final class HibernateCaches implements ServiceContributor {
         return null;
     }
 
+    /** Wraps the query cache so that, inside a run, every lookup misses and no result is stored. */
     private static QueryResultsRegion wrapQueries(QueryResultsRegion region) {
         return proxy(region, (method, args, original) -> {
             boolean usesResults = method.equals("getFromCache") || method.equals("putIntoCache");
@@ -150,9 +154,12 @@ public final class HibernateCaches implements ServiceContributor {
         OpenChanges tables = new OpenChanges(clock::nextTimestamp);
 
         return proxy(region, (method, args, original) -> {
+            // While a run's change to a table awaits its outcome, make all cached results for that table look outdated.
             if (method.equals("getFromCache") && tables.contains(args[0])) {
                 return Long.MAX_VALUE;
             }
+
+            // A run is changing the table. Update its timestamp again once the outcome is known.
             if (method.equals("putIntoCache") && Concordat.inTransaction()) {
                 var session = (SharedSessionContractImplementor) args[2];
                 tables.add(args[0], () -> region.putIntoCache(args[0], clock.nextTimestamp(), session));

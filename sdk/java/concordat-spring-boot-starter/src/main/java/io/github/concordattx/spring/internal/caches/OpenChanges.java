@@ -8,13 +8,17 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
 
 /**
- * Tracks the keys in one cache whose rows were changed by runs whose outcome is not yet known. Cached values for these
- * keys may already be stale, because a service learns of a commit later than its caller does.
+ * Tracks the keys in one Hibernate cache region whose rows a run has changed, until this process learns the run's
+ * outcome.
+ *
+ * <p>These keys must not be served from the cache. A service learns of a commit later than its caller does, so the
+ * caller's next request could otherwise get the old value of a row that it has just updated.
  */
 final class OpenChanges {
     /** A wildcard that matches every key. */
     static final Object ALL = new Object();
 
+    /** The number of changes to each key that are still waiting for an outcome. */
     private final Map<Object, Integer> counts = new ConcurrentHashMap<>();
     private final LongSupplier clock;
     /** When the most recent change completed. One shared timestamp avoids having to remember every past key. */

@@ -10,11 +10,15 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 
 /**
  * The view of a Spring cache from inside a run. Once the request has written, it bypasses the cache: reading would miss
- * its own changes, and populating would publish them before the commit. Updates then become evictions. The same applies
- * if a service holds a branch open from an earlier call, because this request may see that call's uncommitted writes.
+ * its own changes, and populating would publish them before the commit. For example, a {@code @CachePut} of a new price
+ * only evicts the old price, because the run may still roll back.
+ *
+ * <p>The cache is also bypassed if the request may see the uncommitted writes of an earlier call in a hold, or if the
+ * run is serializable; see {@link Concordat#mustBypassCaches}.
  */
 final class TransactionalCache implements Cache {
     private final Cache target;
+    /** Repeats each eviction until the outcome is known, because other requests may cache the old row again. */
     private final PendingEvictions pending;
     /** The key of this thread's last cache miss. A put for that key caches a loaded value, and is not an update. */
     private static final ThreadLocal<Object> MISSED = new ThreadLocal<>();
@@ -90,6 +94,7 @@ final class TransactionalCache implements Cache {
         return lookUp(key, () -> target.retrieve(key));
     }
 
+    /** Bypasses the cache. The value may arrive on another thread, where the run's writes cannot be checked. */
     @Override
     public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
         return loader.get();
@@ -103,6 +108,7 @@ final class TransactionalCache implements Cache {
         if (mayFill()) {
             target.put(key, value);
         } else if (!followsMiss || Concordat.hasWritten()) {
+            // The value cannot be cached yet, but it may represent an update, so the old entry has to go.
             evict(key);
         }
     }

@@ -34,6 +34,9 @@ import org.springframework.util.ConcurrentReferenceHashMap;
 /**
  * Wraps connection pools in {@link ConcordatDataSource}, whether they are beans themselves or the targets of a routing
  * or decorating bean. Routers and decorators remain in front of the wrappers.
+ *
+ * <p>The order matters because a request uses only one connection per wrapper. With the wrapper in front of a router,
+ * all of the request's statements would go to whichever database the router selected first.
  */
 public final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
     private static final boolean DYNAMIC_DATASOURCE =
@@ -42,6 +45,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
 
     private final ConcordatProperties properties;
     private final ConfigurableListableBeanFactory beans;
+    /** The data sources that the configuration keeps out of transactions. */
     private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
     /** Whether startup has finished. Strict mode is off until then, so that migrations and schema checks can run. */
     private volatile boolean started;
@@ -92,6 +96,11 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         }
     }
 
+    /**
+     * Wraps a pool, or the pools behind a router or decorator.
+     *
+     * @param checksDriver whether to reject an unsupported database now, instead of on its first use in a run
+     */
     private DataSource wrap(DataSource source, ConcordatProperties.Pool options, boolean checksDriver) {
         if (disabled.contains(source)
                 || source instanceof BeanProxies.Intercepted
@@ -111,12 +120,17 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             return delegate;
         }
 
+        // The source is an actual pool. It needs two wrappers, because strict mode, which rejects statements that have
+        // lost their transaction context, must not apply during startup.
         ConcordatDataSource lenient = (checksDriver
                         ? new ConcordatDataSource(source)
                         : ConcordatDataSource.ofAnyDatabase(source))
                 .withParticipant(options.participant())
                 .withPlainPool(options.plainPool());
         DataSource wrapper = lenient.withStrict(options.strict());
+
+        // NOT_SUPPORTED code expects its writes to commit on their own, which they would not do in a branch. Spring
+        // does not notify transaction listeners of that mode, so check whenever a connection is requested.
         boolean refusesSuspension = ClassPath.SPRING_JDBC && properties.suspension() != SuspensionMode.JOIN;
         return redirect(source, () -> {
             if (refusesSuspension && LocalTransactions.isSuspendedInRun()) {
@@ -134,6 +148,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             if (method != null) {
                 return AopUtils.invokeJoinpointUsingReflection(choice.get(), method, call.getArguments());
             }
+
+            // This overload is specific to the pool's class, so the wrapper cannot serve it.
             Assert.state(
                     !Concordat.inTransaction(),
                     "This connection would commit alone; call getConnection() without arguments");
@@ -151,6 +167,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
                 return source;
             }
 
+            // The proxy below bypasses the router's getConnection, which is safe only if no subclass overrides it.
             boolean onlyRoutes =
                     ClassUtils.getMethod(source.getClass(), "getConnection").getDeclaringClass()
                             == AbstractRoutingDataSource.class;

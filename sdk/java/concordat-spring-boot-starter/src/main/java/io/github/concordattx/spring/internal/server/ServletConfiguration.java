@@ -33,7 +33,13 @@ import org.springframework.web.servlet.handler.MappedInterceptor;
 import org.springframework.web.util.pattern.PathPattern;
 import org.springframework.web.util.pattern.PathPatternParser;
 
-/** Installs the servlet filters that let the application join its callers' transactions. */
+/**
+ * Installs the servlet filters that let the application join its callers' transactions.
+ *
+ * <p>A request passes through three filters. The first answers the signed OPTIONS request with which a caller prepares
+ * or rolls back a hold, before a security filter can reject it. The second marks the work of the following filters as
+ * outside work. The third, {@link ConcordatFilter}, joins the transaction after authentication.
+ */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
 public final class ServletConfiguration {
@@ -60,6 +66,10 @@ public final class ServletConfiguration {
         return registration;
     }
 
+    /**
+     * Returns a function that finds the first matching entry of {@code concordat.routes}, or else the service's
+     * defaults.
+     */
     private static Function<HttpServletRequest, Route> routes(ConcordatProperties properties) {
         Route others = properties.service().toRoute();
         List<Rule> rules = properties.routes().stream()
@@ -98,7 +108,10 @@ public final class ServletConfiguration {
         }
     }
 
-    /** Runs session handling, authentication and error pages as outside work, so strict data sources allow them. */
+    /**
+     * Runs session handling, authentication and error pages as outside work. A data source in strict mode would
+     * otherwise reject their statements, because they belong to no transaction.
+     */
     @Bean
     FilterRegistrationBean<Filter> concordatOutsideWorkFilter(ListableBeanFactory beans) {
         boolean testMode = TestModeConfiguration.isOn(beans);
@@ -130,7 +143,10 @@ public final class ServletConfiguration {
             return new MvcObserver();
         }
 
-        /** Spring adds a bean of this type to every handler mapping. */
+        /**
+         * Reports the matched route pattern, so that warnings are logged once per route. Spring adds a bean of this
+         * type to every handler mapping.
+         */
         @Bean(defaultCandidate = false)
         MappedInterceptor concordatPatternInterceptor() {
             return new MappedInterceptor(null, new HandlerInterceptor() {

@@ -23,6 +23,7 @@ public final class Routers {
     private static final Method TARGET = protectedMethod("determineTargetDataSource");
     private static final Set<DataSource> ALL =
             Collections.synchronizedSet(Collections.newSetFromMap(new WeakHashMap<>()));
+    /** While a hook runs, maps each router to the target that it selected when the hook was registered. */
     private static final ThreadLocal<Map<DataSource, DataSource>> INHERITED = ThreadLocal.withInitial(Map::of);
 
     private Routers() {}
@@ -37,6 +38,9 @@ public final class Routers {
         ALL.add(router);
     }
 
+    /**
+     * Returns the router's target for this thread. A hook gets the captured target unless it sets its own lookup key.
+     */
     public static DataSource target(DataSource router) {
         DataSource inherited = INHERITED.get().get(router);
         return inherited != null && ReflectionUtils.invokeMethod(KEY, router) == null
@@ -44,6 +48,7 @@ public final class Routers {
                 : (DataSource) ReflectionUtils.invokeMethod(TARGET, router);
     }
 
+    /** Captures the current target of every router, and returns a hook that runs with those targets. */
     public static Consumer<Outcome> withPresentChoices(Consumer<Outcome> hook) {
         Map<DataSource, DataSource> choices = new HashMap<>();
         for (DataSource router : List.copyOf(ALL)) {

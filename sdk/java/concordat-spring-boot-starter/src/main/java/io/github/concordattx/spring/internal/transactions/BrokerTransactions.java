@@ -14,6 +14,10 @@ import org.springframework.util.ClassUtils;
 /**
  * Rejects JMS, AMQP and Kafka transactions that Spring would commit together with a local transaction inside a run.
  * Their messages would be delivered before the global commit, even if the run later rolled back.
+ *
+ * <p>For example, a {@code @Transactional} method sends a message with a transacted {@code JmsTemplate}. The template
+ * binds its session to the thread, and commits it when the method's transaction commits. This class detects such a
+ * session by comparing the thread's resources before the local transaction and at its commit.
  */
 final class BrokerTransactions implements TransactionSynchronization {
     private static final boolean JMS = ClassPath.has("jakarta.jms.Session")
@@ -30,6 +34,7 @@ final class BrokerTransactions implements TransactionSynchronization {
     /** Broker sessions that predate the local transaction, such as a listener's. They do not commit with it. */
     private final List<Object> earlier;
 
+    /** Whether {@link #beforeCompletion} found a session that was opened during the local transaction. */
     private boolean hadNewSession;
 
     BrokerTransactions(List<Object> earlier) {
@@ -44,6 +49,7 @@ final class BrokerTransactions implements TransactionSynchronization {
                 .toList();
     }
 
+    /** A separate class, so that the JMS types are loaded only if they are on the class path. */
     private static final class Jms {
         static boolean isTransacted(Object resource) {
             Session session = resource instanceof JmsResourceHolder holder ? holder.getSession() : null;
@@ -60,7 +66,10 @@ final class BrokerTransactions implements TransactionSynchronization {
         return HIGHEST_PRECEDENCE;
     }
 
-    /** Records new sessions before the templates unbind them. Spring would only log an exception thrown here. */
+    /**
+     * Looks for new sessions before the messaging templates unbind them in their own beforeCompletion. Spring would
+     * only log an exception thrown here, so the rejection is left to {@link #refuseIfAny}.
+     */
     @Override
     public void beforeCompletion() {
         hadNewSession = hasNewSession();
@@ -81,7 +90,7 @@ final class BrokerTransactions implements TransactionSynchronization {
                             + " run rolls back. Send them from a job, as docs/guides/job-queues.md shows. If they may be"
                             + " lost, send them from Concordat.afterCommit; with Kafka, use executeInTransaction there";
             Concordat.setRollbackOnly(message);
-            // Not a TransactionException, after which Spring would skip the rollback.
+            // Do not throw a TransactionException, because Spring would then skip the rollback.
             throw new IllegalStateException(message);
         }
     }

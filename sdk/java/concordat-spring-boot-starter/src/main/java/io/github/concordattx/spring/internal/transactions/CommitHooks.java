@@ -22,7 +22,9 @@ import org.springframework.util.ClassUtils;
  * never commits.
  */
 final class CommitHooks implements TransactionSynchronization {
+    /** The class names from {@code concordat.cleanup-synchronizations}, which may run at the local commit. */
     private final List<String> cleanupClasses;
+    /** The application's task decorators, which copy thread-bound state to another thread. */
     private final TaskDecorator decorator;
 
     CommitHooks(List<String> cleanupClasses, TaskDecorator decorator) {
@@ -67,7 +69,7 @@ final class CommitHooks implements TransactionSynchronization {
                     + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations;"
                     + " it then runs at the local commit, even if the transaction rolls back later";
             Concordat.setRollbackOnly(message);
-            // Not a TransactionException, after which Spring would skip the rollback.
+            // Do not throw a TransactionException, because Spring would then skip the rollback.
             throw new IllegalStateException(message);
         }
     }
@@ -77,6 +79,10 @@ final class CommitHooks implements TransactionSynchronization {
                 != TransactionSynchronization.class;
     }
 
+    /**
+     * Wraps each commit hook in {@link Deferred}. Spring cannot replace one synchronization, so all are registered
+     * anew.
+     */
     private void replace() {
         List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
         TransactionSynchronizationManager.clearSynchronization();
@@ -99,6 +105,10 @@ final class CommitHooks implements TransactionSynchronization {
                 || overrides(s, "afterCommit");
     }
 
+    /**
+     * Stands in for a hook. After a local commit, it registers the hook to run when the run's outcome is known. A local
+     * rollback is final, so the hook is told about it immediately.
+     */
     private record Deferred(TransactionSynchronization target, TaskDecorator decorator)
             implements TransactionSynchronization {
         @Override
@@ -110,6 +120,8 @@ final class CommitHooks implements TransactionSynchronization {
         public void afterCompletion(int status) {
             if (status == STATUS_COMMITTED) {
                 Consumer<Outcome> hook = withThreadState();
+
+                // Routing data sources must give the hook the same databases that they select for this thread now.
                 Concordat.afterCompletion(ClassPath.SPRING_JDBC ? Routers.withPresentChoices(hook) : hook);
             } else {
                 target.afterCompletion(status);
@@ -123,6 +135,8 @@ final class CommitHooks implements TransactionSynchronization {
             Thread origin = Thread.currentThread();
             AtomicReference<Outcome> learned = new AtomicReference<>();
             Runnable plain = () -> complete(learned.get());
+
+            // Decorate as outside work. Otherwise Concordat's own decorator would reject the hook's statements.
             Runnable decorated = Concordat.callOutside(() -> decorator.decorate(plain));
 
             return outcome -> {

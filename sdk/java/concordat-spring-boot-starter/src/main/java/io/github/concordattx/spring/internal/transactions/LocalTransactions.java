@@ -13,21 +13,49 @@ import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * Listens to one Spring transaction manager. Inside a run, it reports local rollbacks, defers commit hooks, and rejects
- * work that would commit independently of the run.
+ * Adapts the transactions of one Spring transaction manager, such as those of {@code @Transactional} methods, to a run.
+ * Inside a run, these local transactions are only savepoints, and their work can still roll back after Spring considers
+ * it committed. This listener handles three consequences of that.
+ *
+ * <p>First, nothing may announce the work at the local commit. {@link CommitHooks} defers after-commit hooks until the
+ * global commit, and {@link BrokerTransactions} rejects JMS, AMQP and Kafka transactions, which would deliver their
+ * messages too early.
+ *
+ * <p>Second, a local rollback cannot undo a call to another service. The listener reports each rollback to the run,
+ * which then refuses to commit if the transaction had called a service that wrote.
+ *
+ * <p>Third, the propagation modes REQUIRES_NEW and NOT_SUPPORTED suspend the outer transaction so that their writes
+ * survive its rollback, which a savepoint cannot provide. {@link Suspension} intercepts annotated methods with these
+ * modes. This listener detects the remaining uses, such as a {@code TransactionTemplate}.
  */
 public final class LocalTransactions implements TransactionExecutionListener {
+    /**
+     * A local transaction in progress.
+     *
+     * @param manager the listener of the transaction manager that began the transaction
+     * @param scope tracks the service calls and callbacks made during the transaction
+     * @param brokers detects message broker transactions that start during the transaction
+     */
     private record Open(LocalTransactions manager, LocalScope scope, BrokerTransactions brokers) {}
 
     /** The transactions that have begun in a run on this thread, including nested and suspended ones. */
     private static final ThreadLocal<Map<TransactionExecution, Open>> OPEN =
             ThreadLocal.withInitial(IdentityHashMap::new);
 
-    /** The broker sessions captured in beforeBegin. By afterBegin, a broker's transaction manager has bound its own. */
+    /**
+     * The message broker sessions that were bound to this thread before the transaction began, such as the session of a
+     * message listener. They do not commit with the transaction, so they are allowed.
+     *
+     * <p>This variable carries the list from {@link #beforeBegin} to {@link #afterBegin}. Reading it in afterBegin
+     * would be too late: if this is a broker's transaction manager, it has bound a new session by then.
+     */
     private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
+    /** The {@code concordat.suspension} property. JOIN lets REQUIRES_NEW and NOT_SUPPORTED work commit with the run. */
     private final SuspensionMode suspension;
+    /** The class names of synchronizations that only clean up, and may therefore run at the local commit. */
     private final List<String> cleanupClasses;
+    /** Carries thread-bound state, such as the tenant, to deferred hooks that run on another thread. */
     private final TaskDecorator decorator;
 
     public LocalTransactions(SuspensionMode suspension, List<String> cleanupClasses, TaskDecorator decorator) {
@@ -37,15 +65,22 @@ public final class LocalTransactions implements TransactionExecutionListener {
     }
 
     /**
-     * Returns the open transactions, after pruning completed ones. Spring does not notify listeners if a
-     * synchronization throws a TransactionException before the commit.
+     * Returns this thread's open transactions. It first removes any that have completed unnoticed, because Spring does
+     * not notify listeners if a synchronization throws a TransactionException before the commit.
      */
     private static Collection<Open> unfinished() {
         OPEN.get().keySet().removeIf(TransactionExecution::isCompleted);
         return OPEN.get().values();
     }
 
-    /** Returns whether NOT_SUPPORTED code that is not read-only has suspended a local transaction inside a run. */
+    /**
+     * Returns whether this thread is in a run, and is executing NOT_SUPPORTED code that may write. The data source
+     * calls this method in order to refuse such code a connection.
+     *
+     * <p>Spring does not tell listeners about NOT_SUPPORTED, so the mode must be inferred: a transaction has begun on
+     * this thread and has not ended, yet no transaction is active. The same is briefly true while REQUIRES_NEW begins
+     * its transaction, but Spring turns synchronization off during that time.
+     */
     public static boolean isSuspendedInRun() {
         return Concordat.inTransaction()
                 && !unfinished().isEmpty()
@@ -55,7 +90,11 @@ public final class LocalTransactions implements TransactionExecutionListener {
                 && !TransactionSynchronizationManager.isCurrentTransactionReadOnly();
     }
 
-    /** Detects REQUIRES_NEW: if this manager begins a second transaction, it must have suspended the first. */
+    /**
+     * Rejects a REQUIRES_NEW transaction that may write, unless the application has chosen to let it join the run.
+     * Listeners are not told the propagation mode. However, if a manager begins a transaction while another of its
+     * transactions is open, and the new one is not NESTED, the manager must have suspended the first.
+     */
     @Override
     public void beforeBegin(TransactionExecution transaction) {
         boolean mayWriteAlone = suspension != SuspensionMode.JOIN
@@ -81,12 +120,16 @@ public final class LocalTransactions implements TransactionExecutionListener {
         EARLIER_BROKER_SESSIONS.remove();
 
         OPEN.get().put(transaction, new Open(this, LocalScope.begin(), brokers));
+
+        // A NESTED transaction shares the synchronizations of its outer transaction, which has already registered
+        // these.
         if (!transaction.isNested() && TransactionSynchronizationManager.isSynchronizationActive()) {
             TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses, decorator));
             TransactionSynchronizationManager.registerSynchronization(brokers);
         }
     }
 
+    /** Fails the run if this commit would also commit a broker transaction, and so deliver its messages. */
     @Override
     public void beforeCommit(TransactionExecution transaction) {
         Open open = OPEN.get().get(transaction);
@@ -105,6 +148,10 @@ public final class LocalTransactions implements TransactionExecutionListener {
         end(transaction, true);
     }
 
+    /**
+     * Stops tracking a transaction, and reports a rollback to the run. The rollback of a read-only transaction is not
+     * reported, because it does not mean that the application wants to undo anything.
+     */
     private static void end(TransactionExecution transaction, boolean rolledBack) {
         Open open = OPEN.get().remove(transaction);
         if (open != null && rolledBack && !transaction.isReadOnly()) {

@@ -8,10 +8,17 @@ import java.util.function.Consumer;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** Attaches an afterCommit or afterRollback callback to an ordinary Spring transaction, outside any run. */
+/**
+ * Attaches a {@code Concordat.afterCommit} or {@code afterRollback} callback to a plain Spring transaction. This lets
+ * the same application code work both inside and outside a run.
+ */
 final class OrdinaryCallback implements TransactionSynchronization {
     private final Consumer<Outcome> callback;
+    /**
+     * The savepoints set after the callback was registered. Rolling back to one of them does not affect the callback.
+     */
     private final Set<Object> laterSavepoints = Collections.newSetFromMap(new IdentityHashMap<>());
+    /** Whether the work that registered the callback was undone by a rollback to an earlier savepoint. */
     private boolean undone;
 
     private OrdinaryCallback(Consumer<Outcome> callback) {
@@ -19,8 +26,11 @@ final class OrdinaryCallback implements TransactionSynchronization {
     }
 
     /**
-     * Registers the callback. Returns false if the thread's transaction has completed, or if it belongs to a run and
-     * the callback comes from outside work.
+     * Registers the callback with this thread's Spring transaction, and returns false if there is none to wait for.
+     *
+     * <p>That is the case if the transaction has already completed. It is also the case in {@code Concordat.outside},
+     * where the thread may still have a transaction that belongs to a run. Outside work does not depend on that
+     * transaction, which is recognized by its {@link CommitHooks}.
      */
     static boolean register(Consumer<Outcome> callback) {
         if (!TransactionSynchronizationManager.isSynchronizationActive()

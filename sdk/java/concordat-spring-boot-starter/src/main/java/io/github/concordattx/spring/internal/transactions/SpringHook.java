@@ -15,6 +15,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  * This class is public only for {@link ServiceLoader}.
  */
 public final class SpringHook implements FrameworkHook {
+    /** Whether Spring's transaction support, an optional dependency, is on the class path. */
     public static final boolean TRANSACTIONS =
             ClassPath.has("org.springframework.transaction.TransactionExecutionListener");
     static final boolean JPA = ClassPath.has("org.springframework.orm.jpa.EntityManagerHolder")
@@ -34,6 +35,7 @@ public final class SpringHook implements FrameworkHook {
         return Optional.empty();
     }
 
+    /** Calls the transaction function. Only a test may start a run while a Spring transaction is already open. */
     @Override
     public <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E {
         if (JPA) {
@@ -56,6 +58,9 @@ public final class SpringHook implements FrameworkHook {
         return result;
     }
 
+    /**
+     * Makes a callback that was registered outside a run wait for this thread's Spring transaction, if there is one.
+     */
     @Override
     public boolean followLocalTransaction(Consumer<Outcome> callback) {
         return inLocalTransaction() && OrdinaryCallback.register(callback);

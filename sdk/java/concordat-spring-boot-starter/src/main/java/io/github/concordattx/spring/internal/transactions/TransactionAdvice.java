@@ -41,6 +41,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                     new AnnotationMatchingPointcut(null, ConcordatTransaction.class, true))
             .union(new AnnotationMatchingPointcut(ConcordatTransaction.class, true));
 
+    /** The parsed options of one annotated method. */
     private record Definition(Transaction transaction, List<Class<? extends Throwable>> noRollbackFor) {}
 
     /** A method result that allows a commit: a return value, or an exception listed in noRollbackFor. */
@@ -106,6 +107,10 @@ public final class TransactionAdvice implements MethodInterceptor {
         return ending.value;
     }
 
+    /**
+     * Executes the method once. An exception listed in noRollbackFor is returned as a value, so that the run commits
+     * before {@link #invoke} rethrows it.
+     */
     private static Ending run(MethodInvocation call, Definition definition) throws Throwable {
         Object value;
         try {
@@ -118,6 +123,7 @@ public final class TransactionAdvice implements MethodInterceptor {
             throw e;
         }
 
+        // A pending future or a reactive result means that the method's work continues after the run has ended.
         boolean unfinished = value instanceof Future<?> future
                 ? !future.isDone()
                 : value != null && ReactiveAdapterRegistry.getSharedInstance().getAdapter(value.getClass()) != null;

@@ -19,9 +19,11 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionExecutionListener;
 
 /**
- * Adds listeners to the application's transaction managers instead of replacing them. With one manager for the whole
- * run, all {@code @Transactional} methods would share a persistence context and a routed data source, and one caught
- * exception would force them all to roll back.
+ * Connects the application's transaction managers to Concordat, by adding a {@link LocalTransactions} listener to each.
+ *
+ * <p>The alternative would be to replace them with one manager that spans the whole run, but that would change how
+ * existing code behaves. All {@code @Transactional} methods would share a persistence context and a routed data source,
+ * and one caught exception would force them all to roll back.
  */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnClass(TransactionExecutionListener.class)
@@ -32,6 +34,7 @@ public final class TransactionConfiguration {
     @Bean
     static BeanPostProcessor concordatTransactionManagerPostProcessor(
             Environment environment, ObjectProvider<TaskDecorator> decorators) {
+        // Deferred commit hooks may run on another thread. The application's decorators carry its thread state there.
         TaskDecorator all =
                 task -> new CompositeTaskDecorator(decorators.orderedStream().toList()).decorate(task);
         ConcordatProperties properties = ConcordatProperties.bind(environment);
