@@ -73,9 +73,9 @@ final class BufferedResponse extends HttpServletResponseWrapper {
             finish(grpcStatus == null || grpcStatus.equals("0") ? status : SC_INTERNAL_SERVER_ERROR);
 
             if (bytes.size() > 0) {
-                pass(() -> bytes.writeTo(response.getOutputStream()));
+                writeThrough(() -> bytes.writeTo(response.getOutputStream()));
             } else if (chars.size() > 0) {
-                pass(() -> chars.writeTo(response.getWriter()));
+                writeThrough(() -> chars.writeTo(response.getWriter()));
             }
         }
         return !replaced;
@@ -99,7 +99,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         if (replaced) {
             discard();
             response.reset();
-            pass(() -> sendReply(response, reply));
+            writeThrough(() -> sendReply(response, reply));
         } else {
             setReceipts(response, reply);
         }
@@ -115,14 +115,14 @@ final class BufferedResponse extends HttpServletResponseWrapper {
      * Writes to the real response as outside work. Outer filters may react to the response being committed, for example
      * by saving the HTTP session, and that work is not part of the run.
      */
-    private static void pass(Action<IOException> output) throws IOException {
+    private static void writeThrough(Action<IOException> output) throws IOException {
         Concordat.outside(output);
     }
 
     /** Sends the response before the handler has returned. */
     private void send(int status, Action<IOException> output) throws IOException {
         if (release(status)) {
-            pass(output);
+            writeThrough(output);
         }
     }
 

@@ -124,11 +124,11 @@ public final class ConcordatFeignCapability implements Capability {
                     options.connectTimeout(), options.connectTimeoutUnit(), readTimeout, TimeUnit.MILLISECONDS, false);
 
             feign.Response response = client.execute(request, withoutRedirects);
-            return new Response<>(response, response.status(), headers(response), () -> start(response), response);
+            return new Response<>(response, response.status(), headers(response), () -> bodyPrefix(response), response);
         }
 
         /** Returns the beginning of the body, for an error message. */
-        private static String start(feign.Response response) throws IOException {
+        private static String bodyPrefix(feign.Response response) throws IOException {
             return response.body() == null
                     ? ""
                     : new String(response.body().asInputStream().readNBytes(2000), StandardCharsets.UTF_8);

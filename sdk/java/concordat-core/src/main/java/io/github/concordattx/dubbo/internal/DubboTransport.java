@@ -39,7 +39,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
     private volatile Tries.Try latest;
 
     /** The round-robin position for {@link #nextProvider}. */
-    private int turn = ThreadLocalRandom.current().nextInt(Short.MAX_VALUE);
+    private int nextIndex = ThreadLocalRandom.current().nextInt(Short.MAX_VALUE);
 
     DubboTransport(Invoker<?> next, RpcInvocation original) {
         this.next = next;
@@ -93,7 +93,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         List<? extends Invoker<?>> providers = cluster.getDirectory().list(invocation).stream()
                 .filter(Invoker::isAvailable)
                 .toList();
-        return providers.isEmpty() ? cluster : providers.get(turn++ % providers.size());
+        return providers.isEmpty() ? cluster : providers.get(nextIndex++ % providers.size());
     }
 
     /**

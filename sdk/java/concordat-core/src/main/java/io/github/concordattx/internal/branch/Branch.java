@@ -61,7 +61,7 @@ public final class Branch {
      * The semaphore that limits how many of the pool's connections are held between calls, or null if this branch has
      * no permit from it.
      */
-    private Semaphore places;
+    private Semaphore holdPermits;
 
     /** The auto-commit mode to restore before the connection is returned. */
     private boolean initialAutoCommit;
@@ -270,12 +270,12 @@ public final class Branch {
 
     /**
      * Acquires a connection, waiting up to {@code poolWait} milliseconds. A held branch first acquires a permit from
-     * {@code placesOfHolds}, which is null for other branches.
+     * {@code permits}, which is null for other branches.
      */
-    public void connect(long poolWait, Semaphore placesOfHolds) throws SQLException {
+    public void connect(long poolWait, Semaphore permits) throws SQLException {
         long wait = Math.min(poolWait, run.timeLeft() + 1);
-        if (placesOfHolds != null) {
-            takePlace(placesOfHolds, wait);
+        if (permits != null) {
+            acquireHoldPermit(permits, wait);
         }
 
         Connection connection = null;
@@ -287,7 +287,7 @@ public final class Branch {
             throw run.fail(Failure.lockTimeout("the pool had no free connection for " + wait + " ms", e));
         } finally {
             if (dialect == null) {
-                freePlace();
+                releaseHoldPermit();
                 if (connection != null) {
                     connection.close();
                 }
@@ -312,7 +312,7 @@ public final class Branch {
     }
 
     /** Acquires a permit to hold a connection between calls. The limit keeps holds from exhausting the pool. */
-    private void takePlace(Semaphore free, long wait) throws SQLException {
+    private void acquireHoldPermit(Semaphore free, long wait) throws SQLException {
         try {
             if (!free.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
                 run.check();
@@ -325,13 +325,13 @@ public final class Branch {
             Thread.currentThread().interrupt();
             throw new SQLException("interrupted while waiting for a connection", e);
         }
-        places = free;
+        holdPermits = free;
     }
 
-    private void freePlace() {
-        if (places != null) {
-            places.release();
-            places = null;
+    private void releaseHoldPermit() {
+        if (holdPermits != null) {
+            holdPermits.release();
+            holdPermits = null;
         }
     }
 
@@ -480,7 +480,7 @@ public final class Branch {
         // Hold both locks. A timeout can roll back the successor at any moment, and must not see a partial transfer.
         lockedRun(() -> successor.lockedRun(() -> {
             successor.dialect = dialect;
-            successor.places = places;
+            successor.holdPermits = holdPermits;
             successor.initialAutoCommit = initialAutoCommit;
             successor.isolation = isolation;
             successor.connectionIsolation = connectionIsolation;
@@ -492,7 +492,7 @@ public final class Branch {
 
             dialect.state = successor.run;
             dialect = null;
-            places = null;
+            holdPermits = null;
         }));
     }
 
@@ -617,7 +617,7 @@ public final class Branch {
             if (!(reusable && users.take(connection, finished))) {
                 returnToPool(connection);
             }
-            freePlace();
+            releaseHoldPermit();
         }
         runOnPool(kill);
     }

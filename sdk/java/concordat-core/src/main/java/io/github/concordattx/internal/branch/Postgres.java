@@ -67,7 +67,7 @@ final class Postgres extends Dialect {
     private final List<String> pending = new ArrayList<>();
 
     /** The arguments for the opening statements, or null once those have been sent. */
-    private Begin dueBegin;
+    private Begin pendingBegin;
     /** Whether the opening statements are known to have succeeded. */
     private boolean begun;
     /**
@@ -88,7 +88,7 @@ final class Postgres extends Dialect {
      */
     private boolean tracksSettings;
     /** The queued SQL that reverts a committed local transaction's settings, or null. */
-    private String dueRestore;
+    private String pendingRestore;
     /** Whether any statement could have taken an advisory lock. If not, the routines skip the search for locks. */
     private boolean mayLock;
     /** Whether any statement's SQL took or released a session lock. */
@@ -110,13 +110,13 @@ final class Postgres extends Dialect {
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
         connection.setAutoCommit(false);
-        dueBegin = new Begin(isolation, independent);
+        pendingBegin = new Begin(isolation, independent);
         exemptLocks = borrowed ? null : "";
     }
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
-        restoreIfDue(); // Prepare under the connection's own role, not one left by SET LOCAL.
+        queueRestore(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
         // If the branch will certainly be prepared, save a round trip by deriving its receipt from the connection's
         // previous receipt. mark_branch validates the result.
@@ -266,10 +266,10 @@ final class Postgres extends Dialect {
             return;
         }
 
-        if (RESTORE_SETTINGS.equals(dueRestore)) {
-            dueRestore = null; // end_call restores the settings too.
+        if (RESTORE_SETTINGS.equals(pendingRestore)) {
+            pendingRestore = null; // end_call restores the settings too.
         }
-        restoreIfDue();
+        queueRestore();
         pending.add("CALL concordat.end_call()"); // Sent with the next call's savepoint, or with the prepare.
     }
 
@@ -291,15 +291,15 @@ final class Postgres extends Dialect {
 
         // Normally, send the queued SQL now. Leave it for execute() only if the statement can share its round trip, and
         // a branch has already begun successfully on this pool at this isolation level.
-        boolean provenBeginIsDue = dueBegin != null && pool.provenLevels.contains(dueBegin.isolation);
-        if (!mayCarryBegin || !provenBeginIsDue || text.changesSettings()) {
+        boolean canDeferBegin = pendingBegin != null && pool.provenLevels.contains(pendingBegin.isolation);
+        if (!mayCarryBegin || !canDeferBegin || text.changesSettings()) {
             flush();
         }
     }
 
     @Override
     <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
-        if (dueBegin == null) {
+        if (pendingBegin == null) {
             return carrier.call();
         }
 
@@ -381,7 +381,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void setSavepoint(String name) {
-        restoreIfDue(); // Restore first, or a rollback to this savepoint would bring the old settings back.
+        queueRestore(); // Restore first, or a rollback to this savepoint would bring the old settings back.
         pending.add("SAVEPOINT " + name);
     }
 
@@ -398,7 +398,7 @@ final class Postgres extends Dialect {
     @Override
     public void cancelRelease() {
         pending.clear();
-        dueRestore = null;
+        pendingRestore = null;
     }
 
     @Override
@@ -461,14 +461,14 @@ final class Postgres extends Dialect {
     @Override
     public void endLocalSettings() {
         if (tracksSettings) {
-            dueRestore = RESTORE_SETTINGS;
+            pendingRestore = RESTORE_SETTINGS;
         }
     }
 
     @Override
     public void endSharedReads() {
         if (tracksSettings) {
-            dueRestore = END_SHARED_READS;
+            pendingRestore = END_SHARED_READS;
         }
     }
 
@@ -492,10 +492,10 @@ final class Postgres extends Dialect {
                 : query("SELECT coalesce(pg_catalog.current_setting('" + name + "', true), '')");
     }
 
-    private void restoreIfDue() {
-        if (dueRestore != null) {
-            pending.add(dueRestore);
-            dueRestore = null;
+    private void queueRestore() {
+        if (pendingRestore != null) {
+            pending.add(pendingRestore);
+            pendingRestore = null;
         }
     }
 
@@ -515,7 +515,7 @@ final class Postgres extends Dialect {
     /** Sends the queued statements, preceded by the opening statements if necessary, and returns all result cells. */
     private List<String> flush() throws SQLException {
         List<String> statements = takePending();
-        if (dueBegin != null) {
+        if (pendingBegin != null) {
             return sendBegin(statements, this::runBegin);
         }
         if (!begun) { // The next statement could run outside a branch.
@@ -527,8 +527,8 @@ final class Postgres extends Dialect {
 
     /** Sends the opening statements, followed by the given statements in the same round trip. */
     private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
-        Begin begin = dueBegin;
-        dueBegin = null;
+        Begin begin = pendingBegin;
+        pendingBegin = null;
         boolean remembersSettings = pool.listsSettings;
         tracksSettings |= remembersSettings;
 
@@ -556,7 +556,7 @@ final class Postgres extends Dialect {
         // Begin again with settings tracking. No application statement has run yet, so the retry is invisible.
         pool.listsSettings = true;
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
-        dueBegin = begin;
+        pendingBegin = begin;
         return sendBegin(then, trip);
     }
 

@@ -36,7 +36,7 @@ final class Report {
     private ClusterClient.Status status;
     private CallLog calls;
     /** Whether the latest run rolled back without the cluster recording it, so that a separate report is needed. */
-    private boolean isNews;
+    private boolean mustReport;
 
     Report(String name) {
         // Truncate a long name at the front, because a qualified method name is most specific at its end.
@@ -49,7 +49,7 @@ final class Report {
         id = runId;
         status = runStatus;
         calls = runCalls;
-        isNews = false;
+        mustReport = false;
     }
 
     /** Records an exception thrown by the transaction function, or an interrupt or exception during the prepare. */
@@ -86,10 +86,10 @@ final class Report {
         }
     }
 
-    private void set(String kind, String where, boolean news) {
+    private void set(String kind, String where, boolean unknownToCluster) {
         failure = kind;
         participant = where;
-        isNews = news;
+        mustReport = unknownToCluster;
     }
 
     /** Returns the summary that accompanies a commit request. */
@@ -127,7 +127,7 @@ final class Report {
      * report.
      */
     void sendIfNews(ClusterClient cluster) {
-        if (isNews) {
+        if (mustReport) {
             // After a cancellation, send the report in the background instead of keeping the application waiting.
             boolean cancelled =
                     failure.equals("CANCELED") || Thread.currentThread().isInterrupted();

@@ -111,13 +111,13 @@ final class FailureDetector {
         if (reply.status() != 0) {
             unanswered[node] = 0;
         }
-        ClusterClient.Status news = ClusterClient.Status.of(node, reply, Timers.now());
-        if (news == null) {
+        ClusterClient.Status latest = ClusterClient.Status.of(node, reply, Timers.now());
+        if (latest == null) {
             return;
         }
 
         for (Watch watch : waiting) {
-            String reason = reasonToGiveUp(watch.status, news, unanswered[watch.node] >= SILENT_AFTER);
+            String reason = reasonToGiveUp(watch.status, latest, unanswered[watch.node] >= SILENT_AFTER);
             if (reason == null) {
                 continue;
             }
@@ -131,19 +131,19 @@ final class FailureDetector {
 
     /**
      * Returns why a request should be aborted, or null if it should keep waiting. {@code old} is the cluster's status
-     * when the request was sent, {@code news} is its latest status, and {@code silent} means that the request's node
+     * when the request was sent, {@code latest} is its latest status, and {@code silent} means that the request's node
      * has stopped answering probes.
      */
-    private static String reasonToGiveUp(ClusterClient.Status old, ClusterClient.Status news, boolean silent) {
+    private static String reasonToGiveUp(ClusterClient.Status old, ClusterClient.Status latest, boolean silent) {
         // A node of a different or restored cluster says nothing about this cluster's leader.
-        if (!news.cluster().equals(old.cluster())) {
+        if (!latest.cluster().equals(old.cluster())) {
             return null;
         }
 
         // Compare terms too, because a lagging node may still report the leader of an earlier term.
-        boolean replaced = !news.leader().equals(old.leader()) && news.term() > old.term();
+        boolean replaced = !latest.leader().equals(old.leader()) && latest.term() > old.term();
         if (replaced) {
-            return "node " + news.leader() + " leads now";
+            return "node " + latest.leader() + " leads now";
         }
         return silent ? "the node no longer answers, but another one does" : null;
     }

@@ -36,10 +36,10 @@ final class CallSeparation implements CallBoundary {
 
     private final Hold hold;
     /** The steps that have used the branch. Each started with a savepoint that is still open. */
-    private final List<Integer> usedBy = new ArrayList<>();
+    private final List<Integer> stepsWithSavepoint = new ArrayList<>();
 
     /** Whether an earlier call has changed the session in a way that cannot be restored. */
-    private boolean inheritsSession;
+    private boolean inheritsDirtySession;
     /** Whether any call has changed the session. If so, the connection must not be reused by the pool. */
     private boolean changedSession;
 
@@ -58,7 +58,7 @@ final class CallSeparation implements CallBoundary {
     private boolean mayHaveWritten;
 
     /** Whether the call leaves behind a session change that cannot be restored. Once set, this stays set. */
-    private boolean leavesSession;
+    private boolean leavesDirtySession;
     /** Asks the database whether anything was written since the call's savepoint. Null if no check will be needed. */
     private Work<Boolean, SQLException> writeProbe;
 
@@ -71,7 +71,7 @@ final class CallSeparation implements CallBoundary {
     void nextCall() {
         step = hold.stepCount();
         inheritsConnection = true;
-        inheritsSession = leavesSession;
+        inheritsDirtySession = leavesDirtySession;
         hasStatement = false;
         wrote = false;
         mayHaveWritten = false;
@@ -92,7 +92,7 @@ final class CallSeparation implements CallBoundary {
                     Holder.cannotHold("it uses a connection whose session was changed before the request joined the"
                             + " transaction. Take the connection after Concordat's filter"));
         }
-        if (inheritsSession) {
+        if (inheritsDirtySession) {
             throw branch.run.refuse(
                     "an earlier call has changed the database session in a way that cannot be restored, such"
                             + " as a MySQL variable or a setting with a computed name, and this call would inherit that."
@@ -136,8 +136,8 @@ final class CallSeparation implements CallBoundary {
 
         hasStatement = true;
         setSavepoint(dialect);
-        usedBy.add(step);
-        dialect.setCallDepth(usedBy.size());
+        stepsWithSavepoint.add(step);
+        dialect.setCallDepth(stepsWithSavepoint.size());
     }
 
     /** Sets the savepoint that marks the start of the current call. */
@@ -183,7 +183,7 @@ final class CallSeparation implements CallBoundary {
 
     @Override
     public void cannotRestoreSession() {
-        leavesSession = true;
+        leavesDirtySession = true;
     }
 
     /** Returns whether the current call has written. If its SQL does not show that, this asks the database. */
@@ -207,12 +207,12 @@ final class CallSeparation implements CallBoundary {
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);
-        List<Integer> undone = usedBy.stream().filter(later -> later >= steps).toList();
+        List<Integer> undone = stepsWithSavepoint.stream().filter(later -> later >= steps).toList();
         if (!undone.isEmpty()) {
             dialect.rollbackTo(savepoint(undone.get(0)));
             dialect.releaseSavepoint(savepoint(undone.get(0)));
-            usedBy.removeAll(undone);
-            dialect.setCallDepth(usedBy.size());
+            stepsWithSavepoint.removeAll(undone);
+            dialect.setCallDepth(stepsWithSavepoint.size());
         }
     }
 

@@ -88,33 +88,33 @@ public final class Hold {
      */
     public void resume(HeldCall call, Ticket ticket) {
         List<HeldBranch> held;
-        List<Step> forgotten;
-        int counting;
+        List<Step> discarded;
+        int stepsToKeep;
         synchronized (this) {
-            awaitTurn(call);
+            awaitIdle(call);
             active = call;
             call.enter(this);
 
             // Keep the steps up to and including the ticket's. If the ticket's own step is gone, a request with an
             // older ticket has rolled back work that this call depends on.
-            counting = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
-            if (counting == 0) {
+            stepsToKeep = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
+            if (stepsToKeep == 0) {
                 throw call.run.fail(Failure.lostHold(
                         "the call that this one follows was undone, perhaps because a proxy repeated a request", null));
             }
-            forgotten = removeSteps(counting);
+            discarded = removeSteps(stepsToKeep);
             held = branches;
         }
 
-        forget(forgotten);
+        undoSideEffects(discarded);
         for (HeldBranch branch : held) {
-            call.adopt(branch).rewind(counting);
+            call.adopt(branch).rewind(stepsToKeep);
         }
         call.run.check();
     }
 
     /** Waits until neither another call nor the periodic check is using the connections. */
-    private synchronized void awaitTurn(HeldCall call) {
+    private synchronized void awaitIdle(HeldCall call) {
         try {
             while (!ended && (active != null || checking)) {
                 call.run.check();
@@ -164,12 +164,12 @@ public final class Hold {
                 steps.add(new Step(ticket, call));
             }
         }
-        leave(open);
+        becomeIdle(open);
         return ticket;
     }
 
     /** Lets the next call proceed, or drops the hold if its first call left nothing to keep. */
-    private void leave(List<HeldBranch> open) {
+    private void becomeIdle(List<HeldBranch> open) {
         boolean isEmpty;
         synchronized (this) {
             branches = open;
@@ -203,7 +203,7 @@ public final class Hold {
 
     /** Rolls back any remaining work and frees the hold's resources. This method is thread-safe and idempotent. */
     public void drop() {
-        forget(rollBack());
+        undoSideEffects(rollBack());
         owner.remove(this);
     }
 
@@ -225,7 +225,7 @@ public final class Hold {
 
         List<Step> dropped = rollBack();
         dropped.forEach(step -> step.call.sender.dropHoldsAndLearnReads());
-        forget(dropped);
+        undoSideEffects(dropped);
         owner.remove(this);
 
         List<String> reads = dropped.stream()
@@ -243,12 +243,12 @@ public final class Hold {
     private List<Step> rollBack() {
         HeldCall running;
         List<HeldBranch> held;
-        List<Step> forgotten;
+        List<Step> discarded;
         synchronized (this) {
             ended = true;
             running = active;
             held = branches;
-            forgotten = removeSteps(0);
+            discarded = removeSteps(0);
             if (nextCheck != null) {
                 nextCheck.cancel(false);
             }
@@ -262,7 +262,7 @@ public final class Hold {
             running.branches().forEach(HeldBranch::rollback);
         }
         held.forEach(HeldBranch::rollback);
-        return forgotten;
+        return discarded;
     }
 
     /** Removes and returns the steps from index {@code first} onward. */
@@ -277,19 +277,19 @@ public final class Hold {
      * Undoes what discarded steps did outside this service's databases. It drops the holds that they began in other
      * services, and tells their callbacks about the rollback.
      */
-    private static void forget(List<Step> forgotten) {
-        if (forgotten.isEmpty()) {
+    private static void undoSideEffects(List<Step> discarded) {
+        if (discarded.isEmpty()) {
             return;
         }
 
-        List<RemoteHold> begun = forgotten.stream()
+        List<RemoteHold> begun = discarded.stream()
                 .flatMap(step -> step.call.sender.tickets.takeOpenHolds().stream())
                 .toList();
-        HeldCall first = forgotten.get(0).call;
+        HeldCall first = discarded.get(0).call;
         RemoteHold.dropAll(first.sender, begun);
         first.callbacks
                 .reportRollback()
-                .accept(forgotten.stream()
+                .accept(discarded.stream()
                         .flatMap(step -> step.call.callbacks.take().get().stream())
                         .toList());
     }

@@ -37,7 +37,7 @@ public final class Holder {
     private final int threads;
     private final Set<Hold> open = ConcurrentHashMap.newKeySet();
     /** One semaphore per pool. A branch needs a permit for as long as it holds one of the pool's connections. */
-    private final Map<DataSource, Semaphore> places = Collections.synchronizedMap(new WeakHashMap<>());
+    private final Map<DataSource, Semaphore> permitsByPool = Collections.synchronizedMap(new WeakHashMap<>());
     /** The number of transactional requests in progress that do not use a hold. Each occupies a thread. */
     private int requestsWithoutHold;
     /** Whether a graceful shutdown has begun, so that no new hold may be opened. */
@@ -122,7 +122,7 @@ public final class Holder {
 
     /** Returns the semaphore that limits a pool's held branches, so that ordinary requests still get connections. */
     Semaphore placesIn(DataSource pool, RunState run) {
-        return places.computeIfAbsent(pool, unused -> {
+        return permitsByPool.computeIfAbsent(pool, unused -> {
             int size = KnownPools.size(pool);
             if (size == 1) {
                 throw run.refuse(cannotHold("its pool has only one connection. Raise the size of the pool, such as"

@@ -32,7 +32,7 @@ public final class Tickets {
     public final Holding holding;
 
     /** Held for the duration of each outgoing call; see {@link #inTurn}. */
-    private final Semaphore turn = new Semaphore(1, true);
+    private final Semaphore callLock = new Semaphore(1, true);
     /** The newest known ticket of each service, by service name. */
     private final Map<String, Ticket> latest = new LinkedHashMap<>();
     /** The services whose tickets changed during this request. */
@@ -79,7 +79,7 @@ public final class Tickets {
         }
 
         try {
-            while (!turn.tryAcquire(run.timeLeft(), TimeUnit.MILLISECONDS)) {
+            while (!callLock.tryAcquire(run.timeLeft(), TimeUnit.MILLISECONDS)) {
                 run.check();
             }
         } catch (InterruptedException e) {
@@ -88,7 +88,7 @@ public final class Tickets {
         try {
             return call.call();
         } finally {
-            turn.release();
+            callLock.release();
         }
     }
 

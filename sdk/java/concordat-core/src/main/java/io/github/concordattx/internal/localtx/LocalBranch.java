@@ -51,7 +51,7 @@ public final class LocalBranch {
         this.run = run;
         this.calls = calls;
         this.scopes = scopes;
-        branch = new Branch(run, options, pool, new Heirs());
+        branch = new Branch(run, options, pool, new ConnectionReuse());
         overlap = new Overlap(this, branch.newCondition());
         settings = new Settings(branch);
     }
@@ -192,7 +192,7 @@ public final class LocalBranch {
      * Decides what happens to the physical connection when the branch has ended: an open JDBC connection keeps it, it
      * returns to the pool, or it is discarded. In all methods, {@code finished} is false if the branch was rolled back.
      */
-    private final class Heirs implements Branch.Users {
+    private final class ConnectionReuse implements Branch.Users {
         /**
          * Returns the session that keeps the physical connection, or null. The lender always has priority.
          *
@@ -200,9 +200,9 @@ public final class LocalBranch {
          * that it selected a tenant and stays open after the run, as with open-in-view. Its later statements still need
          * that tenant, and the application will reset the tenant on the same connection.
          */
-        private Session heir(boolean finished) {
-            boolean goesOn = finished && run.role != RunState.Role.SERVICE;
-            return lender == null && goesOn ? settings.soleOwner() : lender;
+        private Session nextOwner(boolean finished) {
+            boolean mayOutliveRun = finished && run.role != RunState.Role.SERVICE;
+            return lender == null && mayOutliveRun ? settings.soleOwner() : lender;
         }
 
         /**
@@ -215,7 +215,7 @@ public final class LocalBranch {
             // was rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
-                return run.isHeldCall() ? !changed : settings.belongOnlyTo(heir(true));
+                return run.isHeldCall() ? !changed : settings.belongOnlyTo(nextOwner(true));
             }
 
             // The rollback may have undone the application's reset of a setting. That is harmless if it also undid the
@@ -226,8 +226,8 @@ public final class LocalBranch {
 
         @Override
         public boolean take(Connection connection, boolean finished) {
-            Session heir = heir(finished);
-            return heir != null && heir.handle.take(connection);
+            Session nextOwner = nextOwner(finished);
+            return nextOwner != null && nextOwner.handle.take(connection);
         }
     }
 }

@@ -135,8 +135,8 @@ final class SavepointTransaction {
 
         // Watching for writes can cost a query. Unless read-only mode must be enforced, skip it if the statement is
         // visibly a write, or is an auto-commit statement that cannot affect another open transaction.
-        boolean mayBeAsked = kind != Kind.STATEMENT || othersHaveRead;
-        writeProbe = readOnly || (mayBeAsked && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
+        boolean mayNeedProbe = kind != Kind.STATEMENT || othersHaveRead;
+        writeProbe = readOnly || (mayNeedProbe && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
 
         // An auto-commit query without side effects can reuse the previous query's savepoint, which saves a round trip.
         isPlainRead = kind == Kind.STATEMENT && next.isPlainRead();

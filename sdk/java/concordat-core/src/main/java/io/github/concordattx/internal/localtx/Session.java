@@ -66,7 +66,7 @@ public final class Session {
     /** The open local transaction, or null in auto-commit mode. */
     private volatile SavepointTransaction transaction;
     /** The default level that getTransactionIsolation reported to the application, or null if it was never called. */
-    private Isolation foundIsolation;
+    private Isolation reportedIsolation;
 
     Session(LocalBranch local, Handle handle) {
         this.local = local;
@@ -138,7 +138,7 @@ public final class Session {
             branch.beforeStatement(text);
             local.calls.beforeStatement(branch, text);
             if (handle.autoCommit()) {
-                return executeAlone(text, statement, method);
+                return executeAutoCommit(text, statement, method);
             }
 
             SavepointTransaction open = openTransaction();
@@ -159,7 +159,7 @@ public final class Session {
     }
 
     /** Emulates auto-commit by running the statement in a local transaction of its own. */
-    private <T> T executeAlone(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+    private <T> T executeAutoCommit(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         SavepointTransaction single = overlap.begin(Kind.STATEMENT);
         try {
             T result = overlap.execute(this, single, text, statement, method);
@@ -343,15 +343,15 @@ public final class Session {
         if (handle.isolation != Isolation.DEFAULT) {
             return handle.isolation;
         }
-        foundIsolation = use(branch::defaultIsolation);
-        return foundIsolation;
+        reportedIsolation = use(branch::defaultIsolation);
+        return reportedIsolation;
     }
 
     /** Sets the isolation level, which takes effect with the next statement. */
     public void setIsolation(Isolation level) {
         // Frameworks read the level, change it, and later set it back. Do not mistake that last step for a request for
         // a specific level.
-        handle.isolation = level == foundIsolation ? Isolation.DEFAULT : level;
+        handle.isolation = level == reportedIsolation ? Isolation.DEFAULT : level;
     }
 
     /** Returns the schema. In PostgreSQL, this is a query that must see this session's local transaction settings. */
@@ -394,7 +394,7 @@ public final class Session {
         for (Namespace namespace : Namespace.values()) {
             Switch last = switches.remove(namespace);
             if (last != null && !Objects.equals(last.from, last.to)) {
-                executeAlone(namespaceChange(), null, () -> {
+                executeAutoCommit(namespaceChange(), null, () -> {
                     namespace.set(connection, last.from);
                     return null;
                 });

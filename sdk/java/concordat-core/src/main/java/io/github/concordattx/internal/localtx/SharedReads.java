@@ -85,7 +85,7 @@ final class SharedReads {
         }
 
         if (state == State.UNKNOWN) {
-            ask();
+            refreshState();
         }
         if (state == State.HAS_WRITTEN) {
             return null;
@@ -96,7 +96,7 @@ final class SharedReads {
 
     /** Called after rolling back to a shared savepoint. Fails the run if the rollback undid a write. */
     void checkRollback() {
-        branch.ownRun(this::ask);
+        branch.ownRun(this::refreshState);
         if (state == State.HAS_WRITTEN) {
             throw branch.run.refuse("a read has written, as through a view, and the failure of a read that shared its"
                     + " savepoint has undone that. Run the read that writes in a local transaction of its own");
@@ -104,7 +104,7 @@ final class SharedReads {
     }
 
     /** Asks the database whether the branch has written, including writes that were rolled back. */
-    private void ask() throws SQLException {
+    private void refreshState() throws SQLException {
         state = branch.dialect().hasEverWritten() ? State.HAS_WRITTEN : State.HAS_NOT_WRITTEN;
     }
 }

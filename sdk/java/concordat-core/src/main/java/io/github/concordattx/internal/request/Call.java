@@ -52,7 +52,7 @@ public final class Call {
      * Whether the call has writes that will commit with the run. This field and {@code bodyError} are guarded by the
      * run's monitor, because an asynchronous client may report a body error before the call ends.
      */
-    private boolean writesCount;
+    private boolean writesWillCommit;
     private Throwable bodyError;
 
     private Call(Request request) {
@@ -162,7 +162,7 @@ public final class Call {
         if (request.sender.tickets.areUsed()
                 && !returned.isEmpty()
                 && !known.containsKey(returned.get(0).service())) {
-            begun.add(new RemoteHold(returned.get(0), target, new LocalTransport<>(transport)));
+            begun.add(new RemoteHold(returned.get(0), target, new OutsideTransport<>(transport)));
         }
 
         try {
@@ -252,16 +252,16 @@ public final class Call {
      */
     private void end(boolean succeeded) {
         boolean isAwaited;
-        boolean counts;
+        boolean keepsResults;
         synchronized (request.run) {
             isAwaited = !closed.get() && !request.run.hasEnded();
-            counts = isAwaited && (succeeded || !wrote);
-            if (counts) {
+            keepsResults = isAwaited && (succeeded || !wrote);
+            if (keepsResults) {
                 request.effects.addCall(effect, wrote);
                 request.run.receipts.addAll(receipts);
                 request.sender.tickets.update(tickets.values());
                 request.sender.tickets.addBegun(begun);
-                writesCount = wrote;
+                writesWillCommit = wrote;
                 checkBody();
             } else if (isAwaited) {
                 // The discarded branches' reads will not be checked, so a serializable run can no longer succeed.
@@ -270,7 +270,7 @@ public final class Call {
             close();
         }
 
-        if (counts) {
+        if (keepsResults) {
             return;
         }
 
@@ -293,7 +293,7 @@ public final class Call {
     }
 
     private void checkBody() {
-        if (bodyError != null && writesCount && !request.run.hasEnded()) {
+        if (bodyError != null && writesWillCommit && !request.run.hasEnded()) {
             request.run.failUnlessFailed(
                     "the body of a response broke off after its successful status, so the call seems to have failed,"
                             + " but its writes would commit. Run the whole transaction again, instead of that call",
@@ -311,7 +311,7 @@ public final class Call {
      * Sends the request that ends a hold as outside work. It goes through the application's client, whose adapter would
      * otherwise treat it as a new call.
      */
-    private record LocalTransport<R>(Transport<R> client) implements Transport<R> {
+    private record OutsideTransport<R>(Transport<R> client) implements Transport<R> {
         @Override
         public Transport.Response<R> send(Message message) throws IOException {
             return Context.call(Context.OUTSIDE, () -> client.send(message));

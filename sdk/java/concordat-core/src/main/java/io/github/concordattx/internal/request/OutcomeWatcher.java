@@ -72,15 +72,15 @@ public final class OutcomeWatcher {
     }
 
     /**
-     * Queries the outcome after {@code pause} milliseconds, and repeats with backoff until the time {@code markerEnds}.
+     * Queries the outcome after {@code pause} milliseconds, and repeats with backoff until the time {@code markerExpiry}.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
-    private void poll(Branch branch, long markerEnds, long pause) {
+    private void poll(Branch branch, long markerExpiry, long pause) {
         Timers.after(pause, () -> {
             String outcome = branch.outcome();
             if (outcome.equals("committed")) {
                 complete(Outcome.COMMIT);
-            } else if (outcome.equals("expired") || Timers.now() >= markerEnds) {
+            } else if (outcome.equals("expired") || Timers.now() >= markerExpiry) {
                 // The marker may have been deleted by now, according to either the database's clock or ours. Its
                 // absence no longer proves a rollback.
                 Log.LOG.log(
@@ -91,7 +91,7 @@ public final class OutcomeWatcher {
             } else if (outcome.equals("absent")) {
                 complete(Outcome.ABORT);
             } else {
-                poll(branch, markerEnds, Math.min(2 * pause, 1000));
+                poll(branch, markerExpiry, Math.min(2 * pause, 1000));
             }
         });
     }

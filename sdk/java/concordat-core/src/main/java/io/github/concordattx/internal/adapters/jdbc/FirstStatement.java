@@ -104,7 +104,7 @@ final class FirstStatement {
      */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
-        boolean qualifies = onlyBound && isSingleAndFullyBound() && onlyCounts(method, text) && hasDefaultOptions();
+        boolean qualifies = onlyBound && isSingleAndFullyBound() && returnsOnlyCount(method, text) && hasDefaultOptions();
         return qualifies ? new BeginCarrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
     }
 
@@ -118,7 +118,7 @@ final class FirstStatement {
     }
 
     /**
-     * Checks for a single statement with all parameters bound. Like {@link #onlyCounts}, it also matches characters
+     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, it also matches characters
      * inside literals and comments, but a false match only costs a round trip.
      */
     private boolean isSingleAndFullyBound() {
@@ -130,7 +130,7 @@ final class FirstStatement {
      * Checks that the statement returns only an update count. A result set would couple the lifetimes of the original
      * and the substitute, for example through closeOnCompletion.
      */
-    private boolean onlyCounts(String method, SqlText text) {
+    private boolean returnsOnlyCount(String method, SqlText text) {
         boolean mayReturnRows = sql.toLowerCase(Locale.ROOT).contains("returning");
         return text.onlyChangesRows() && !mayReturnRows && !method.equals("executeQuery");
     }

@@ -39,13 +39,13 @@ final class CommitHooks implements TransactionSynchronization {
 
     @Override
     public void beforeCompletion() {
-        replace();
+        deferHooks();
     }
 
     /** Wraps the hooks again, because the flush during the commit may have published more events. */
     @Override
     public void afterCommit() {
-        replace();
+        deferHooks();
     }
 
     @Override
@@ -63,7 +63,7 @@ final class CommitHooks implements TransactionSynchronization {
         String name = s.getClass().getName();
         // Overriding suspend indicates that the synchronization manages thread-bound state.
         boolean cleansUp = overrides(s, "suspend") || cleanupClasses.contains(name);
-        if (!mustWait(s) && !cleansUp && overrides(s, "afterCompletion", int.class)) {
+        if (!isCommitHook(s) && !cleansUp && overrides(s, "afterCompletion", int.class)) {
             String message = name
                     + ".afterCompletion would be told of a commit that has not happened yet. To wait for the global outcome,"
                     + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations;"
@@ -83,12 +83,12 @@ final class CommitHooks implements TransactionSynchronization {
      * Wraps each commit hook in {@link Deferred}. Spring cannot replace one synchronization, so all are registered
      * anew.
      */
-    private void replace() {
+    private void deferHooks() {
         List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
         TransactionSynchronizationManager.clearSynchronization();
         TransactionSynchronizationManager.initSynchronization();
         for (TransactionSynchronization s : all) {
-            TransactionSynchronizationManager.registerSynchronization(mustWait(s) ? new Deferred(s, decorator) : s);
+            TransactionSynchronizationManager.registerSynchronization(isCommitHook(s) ? new Deferred(s, decorator) : s);
         }
     }
 
@@ -97,7 +97,7 @@ final class CommitHooks implements TransactionSynchronization {
      * cannot be deferred. A hook either overrides afterCommit, or belongs to a {@code @TransactionalEventListener},
      * whose non-public class is recognized by its package.
      */
-    private static boolean mustWait(TransactionSynchronization s) {
+    private static boolean isCommitHook(TransactionSynchronization s) {
         if (s instanceof CommitHooks || s instanceof ResourceHolderSynchronization) {
             return false;
         }

@@ -97,11 +97,11 @@ public final class LocalTransactions implements TransactionExecutionListener {
      */
     @Override
     public void beforeBegin(TransactionExecution transaction) {
-        boolean mayWriteAlone = suspension != SuspensionMode.JOIN
+        boolean mustNotSuspend = suspension != SuspensionMode.JOIN
                 && Concordat.inTransaction()
                 && !transaction.isNested()
                 && !transaction.isReadOnly();
-        if (mayWriteAlone && unfinished().stream().anyMatch(open -> equals(open.manager))) {
+        if (mustNotSuspend && unfinished().stream().anyMatch(open -> equals(open.manager))) {
             throw Suspension.refuseTemplate("REQUIRES_NEW");
         }
 
