@@ -35,6 +35,27 @@ public final class Branch {
     private static final long POOL_WAIT = 1000;
     private static final int PING_SECONDS = 5;
 
+    /**
+     * How far a branch has progressed. It moves from NOT_BEGUN to BEGUN, and from there to at most one of the other
+     * states.
+     *
+     * <p>The state does not say whether the branch still has its connection; see {@link Branch#isOpen}. A timeout or a
+     * rollback can take the connection away, and leaves the state unchanged, because the request still needs to know
+     * how far the branch got.
+     */
+    public enum State {
+        /** No statement has been executed, so there is no database transaction. */
+        NOT_BEGUN,
+        /** The database transaction has begun, in this request or in an earlier call of the same hold. */
+        BEGUN,
+        /** A call in a hold has ended, and has left the database transaction open for the next call. */
+        PARKED,
+        /** The work was stored durably to await the decision. The branch has a receipt. */
+        PREPARED,
+        /** The branch ended successfully without a prepare, because it only read or it committed in one phase. */
+        COMPLETED
+    }
+
     /** The sessions that execute statements in the branch. They determine whether its connection can be reused. */
     public interface Users {
         /**
@@ -82,12 +103,9 @@ public final class Branch {
 
     /** Whether an earlier call in the same hold began the database transaction. */
     private volatile boolean continued;
-    /** Whether the call has ended and the connection is being kept for the hold's next call. */
-    private boolean parked;
 
-    private volatile boolean begun;
-    /** Whether the database transaction ended without rolling back the application's work. */
-    boolean finished;
+    /** Changed only under the branch's lock, but may be read without it. */
+    private volatile State state = State.NOT_BEGUN;
     /** Whether the database confirmed the rollback of the unprepared branch. */
     boolean rolledBack;
     /** Null until the branch is prepared. */
@@ -121,13 +139,32 @@ public final class Branch {
         return triedToPrepare;
     }
 
+    public State state() {
+        return state;
+    }
+
     public boolean hasBegun() {
-        return begun;
+        return state != State.NOT_BEGUN;
+    }
+
+    /** Returns whether the database transaction ended without rolling back the application's work. */
+    private boolean isFinished() {
+        return state == State.PREPARED || state == State.COMPLETED;
+    }
+
+    /** Records a successful prepare. Requires the branch's lock. */
+    void markPrepared() {
+        state = State.PREPARED;
+    }
+
+    /** Records that the branch ended successfully without a prepare. Requires the branch's lock. */
+    void markCompleted() {
+        state = State.COMPLETED;
     }
 
     /** Returns whether the branch has begun and still has its connection, so that ending it takes a round trip. */
     public boolean isOpen() {
-        return begun && dialect != null;
+        return hasBegun() && dialect != null;
     }
 
     public boolean isLockedByThisThread() {
@@ -144,12 +181,13 @@ public final class Branch {
     }
 
     public boolean beganInThisRequest() {
-        return begun && !continued;
+        return hasBegun() && !continued;
     }
 
     /** Returns whether the branch still accepts statements and can still commit. */
     public boolean isUsable() {
-        return dialect != null && !finished && !parked && run.failure() == null;
+        boolean acceptsStatements = state == State.NOT_BEGUN || state == State.BEGUN;
+        return dialect != null && acceptsStatements && run.failure() == null;
     }
 
     public <T, E extends Throwable> T locked(Work<T, E> work) throws E {
@@ -354,7 +392,7 @@ public final class Branch {
      */
     public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
-        if (!begun) {
+        if (state == State.NOT_BEGUN) {
             // Read the connection's default level before the branch overrides it. A later local transaction or call
             // that specifies no level expects that default, and must be rejected if the branch's level is weaker.
             boolean mayBeWeaker = (options.isolation() == Isolation.DEFAULT || run.isHeldCall())
@@ -363,7 +401,7 @@ public final class Branch {
             if (mayBeWeaker) {
                 own(this::connectionIsolation);
             }
-            begun = true;
+            state = State.BEGUN;
             isolation = wanted;
             independent = options.isIndependent();
             try {
@@ -462,12 +500,12 @@ public final class Branch {
     public boolean park() {
         return locked(() -> {
             run.throwFailure();
-            if (!begun) {
+            if (state == State.NOT_BEGUN) {
                 disconnect();
                 return false;
             }
 
-            parked = true;
+            state = State.PARKED;
             return true;
         });
     }
@@ -487,7 +525,7 @@ public final class Branch {
             successor.writeStatements.set(writeStatements());
             successor.mayHaveQueried = mayHaveQueried;
             successor.independent = independent;
-            successor.begun = true;
+            successor.state = State.BEGUN;
             successor.continued = true;
 
             dialect.state = successor.run;
@@ -590,7 +628,7 @@ public final class Branch {
         String kill = null;
 
         try {
-            if (begun && !finished) {
+            if (state == State.BEGUN || state == State.PARKED) {
                 dialect.rollback();
                 rolledBack = true;
                 dialect.restoreSession();
@@ -599,7 +637,7 @@ public final class Branch {
             if (connection.getAutoCommit() != initialAutoCommit) {
                 connection.setAutoCommit(initialAutoCommit);
             }
-            reusable = !isLost(connection) && users.leaveIntendedSettings(finished);
+            reusable = !isLost(connection) && users.leaveIntendedSettings(isFinished());
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
 
@@ -614,7 +652,7 @@ public final class Branch {
             if (!reusable) {
                 evict(connection);
             }
-            if (!(reusable && users.take(connection, finished))) {
+            if (!(reusable && users.take(connection, isFinished()))) {
                 returnToPool(connection);
             }
             releaseHoldPermit();
@@ -648,12 +686,12 @@ public final class Branch {
             return false; // A serializable run cannot commit anyway if a branch read and was not prepared.
         }
 
-        boolean leavesOnlyReads = begun && receipt == null && (finished || mayHaveQueried);
+        boolean leavesOnlyReads = hasBegun() && receipt == null && (isFinished() || mayHaveQueried);
         boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
         boolean runGoesOn = run.role == RunState.Role.SERVICE && run.failure() == null;
 
         // Once a hold is being prepared, no further call can act on its reads.
-        boolean callerMayActOnIt = !run.isHeldCall() || parked;
+        boolean callerMayActOnIt = !run.isHeldCall() || state == State.PARKED;
         return leavesOnlyReads && levelMayProtect && runGoesOn && callerMayActOnIt && !independent;
     }
 

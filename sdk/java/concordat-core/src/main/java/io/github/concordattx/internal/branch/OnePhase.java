@@ -56,7 +56,7 @@ public final class OnePhase {
         }
 
         dialect.endRead();
-        branch.finished = true;
+        branch.markCompleted();
         return true;
     }
 
@@ -82,7 +82,7 @@ public final class OnePhase {
             return new Outcome(false, ofDriver);
         }
 
-        branch.finished = true;
+        branch.markCompleted();
         cleanUp(branch);
         return new Outcome(true, null);
     }

@@ -52,9 +52,10 @@ public final class Prepare {
             dialect.prepare(watchedUntil);
             branch.receipt = dialect.receipt;
             branch.outcomeQuery = dialect.outcomeQuery(watchedUntil);
+            branch.markPrepared();
         } else {
             dialect.endRead();
+            branch.markCompleted();
         }
-        branch.finished = true;
     }
 }

@@ -26,15 +26,9 @@ import javax.sql.DataSource;
  * {@link #settle} commits both. Rows stay locked until then, so both methods work on the branches in parallel.
  *
  * <p>Each entry is a {@link LocalBranch}, which manages the application's local transactions on top of the actual
- * database transaction, a {@link Branch}. The branch tracks its own progress through these states:
- *
- * <ol>
- *   <li><em>Connected</em>: the application has a connection, but has not executed a statement.
- *   <li><em>Begun</em>: the database transaction is in progress.
- *   <li><em>Prepared</em>: the work is durable and awaits the decision. A branch skips this state if it rolls back
- *       first, commits in one phase, or has nothing to commit.
- *   <li><em>Ended</em>: the branch has given up its connection.
- * </ol>
+ * database transaction, a {@link Branch}. Each branch has its own {@link Branch.State}. In the example, a branch is
+ * NOT_BEGUN when it is added, BEGUN after its first statement, and then PREPARED. If the caller had only read the stock
+ * database, that branch would have nothing to commit, and would become COMPLETED instead.
  *
  * <p>This class is thread-safe. Its monitor guards only the map, and is never held during database access.
  */
@@ -86,7 +80,9 @@ public final class Branches {
 
     /** Returns the branches that began a database transaction, as opposed to only acquiring a connection. */
     List<LocalBranch> begun() {
-        return localBranches().stream().filter(local -> local.branch.hasBegun()).toList();
+        return localBranches().stream()
+                .filter(local -> local.branch.state() != Branch.State.NOT_BEGUN)
+                .toList();
     }
 
     /** Returns whether any branch may have written, even in a hold's earlier call. This may query the databases. */
