@@ -88,6 +88,7 @@ final class CallInterceptor implements ClientInterceptor {
         private boolean isSending;
         /** Whether the listener has requested a message. gRPC's flow control forbids delivering one earlier. */
         private boolean wantsMessage;
+
         private boolean delivered;
 
         CallInRun(OutgoingCall call, GrpcTransport<Q, R> transport, Executor callbacks) {

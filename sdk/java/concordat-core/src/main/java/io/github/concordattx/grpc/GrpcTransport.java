@@ -43,6 +43,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
      * The application's binary metadata. The library handles only text headers, so this is added to each request here.
      */
     private final Metadata binaryHeaders = new Metadata();
+
     private Q request;
 
     GrpcTransport(Channel channel, MethodDescriptor<Q, R> method, CallOptions options) {

@@ -16,12 +16,14 @@ import org.springframework.util.function.SingletonSupplier;
 final class Transports<T> {
     /** The instance with the application's own settings, which is used outside runs. */
     final T configured;
+
     final boolean followsRedirects;
     /**
      * Supplies the copy without redirects. It is created on first use, and only if {@code configured} follows
      * redirects.
      */
     private final Supplier<T> twin;
+
     private final SpareClients<T> spares;
 
     /** {@code builder} must create a new instance with the same settings, but with redirects disabled. */

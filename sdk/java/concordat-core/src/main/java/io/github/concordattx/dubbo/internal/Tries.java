@@ -31,6 +31,7 @@ final class Tries {
         private volatile boolean succeeded;
         /** Whether the provider responded, even with an exception, as opposed to timing out or being unreachable. */
         private volatile boolean answered;
+
         private volatile String receipts;
 
         private Try(Invoker<?> provider, Invocation invocation) {

@@ -33,6 +33,7 @@ import java.util.concurrent.locks.ReentrantLock;
 public final class Branch {
     /** How long {@link #runOnPool} waits for a connection, in milliseconds. */
     private static final long POOL_WAIT = 1000;
+
     private static final int PING_SECONDS = 5;
 
     /**

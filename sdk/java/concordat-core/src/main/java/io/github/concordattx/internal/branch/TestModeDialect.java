@@ -20,6 +20,7 @@ final class TestModeDialect extends Dialect {
     private final Map<String, Savepoint> savepoints = new HashMap<>();
     /** The savepoint at which the branch began inside the test's transaction, or null. */
     private Savepoint start;
+
     private Integer isolationToRestore;
     private int writes;
 

@@ -47,10 +47,12 @@ final class Run {
     private final ClusterClient cluster;
     /** The cluster's status from before the run began, including its leader and log position. */
     private final ClusterClient.Status status;
+
     private final Request request;
     private final Report report;
     /** Whether the application supplied the transaction id, as an idempotency key. */
     private final boolean chosenId;
+
     private final boolean allowsOnePhase;
     private final long deadline;
     /** The receipts of the branches that the caller prepared in its own databases. */
@@ -308,7 +310,7 @@ final class Run {
             throw new Failed(UnknownOutcomes.unanswered(request.run.id, error), false);
         }
 
-        // The run has not committed. Unless the Release confirmed that with ABORT, the prepared branches are left to
+        // The cluster rejected or aborted the run. Without an ABORT from Release, the prepared branches are left to
         // the agents, and callbacks receive UNDECIDED. The cluster's error says whether a new run may succeed.
         if (tries.last.action() != ClusterClient.NextAction.RETRY) {
             throw new Failed(error, false);

@@ -90,7 +90,7 @@ public final class TestModeCoordinator implements Coordinator {
             }
             return new Result<>(value, request.run.id, List.of(), false);
         } finally {
-            // After a commit, the branches have already ended, and this rollback does nothing.
+            // After a commit, the branches have already ended, and settle(false) does nothing.
             request.end();
             request.branches.settle(false);
             request.complete(outcome);

@@ -62,6 +62,7 @@ public final class ClusterClient {
 
     /** How long a cached status is used before the nodes are queried again. */
     private static final long STATUS_LIFE = 10_000;
+
     private static final long TRY_TIMEOUT = 5000;
     private static final long MIN_TRY_TIMEOUT = 500;
 

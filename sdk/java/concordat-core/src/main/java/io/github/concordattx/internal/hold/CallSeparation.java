@@ -207,7 +207,8 @@ final class CallSeparation implements CallBoundary {
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);
-        List<Integer> undone = stepsWithSavepoint.stream().filter(later -> later >= steps).toList();
+        List<Integer> undone =
+                stepsWithSavepoint.stream().filter(later -> later >= steps).toList();
         if (!undone.isEmpty()) {
             dialect.rollbackTo(savepoint(undone.get(0)));
             dialect.releaseSavepoint(savepoint(undone.get(0)));

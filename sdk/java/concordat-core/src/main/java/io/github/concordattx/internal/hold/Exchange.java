@@ -36,6 +36,7 @@ import java.util.stream.Stream;
 public final class Exchange<R> {
     /** The header that names the run. A load balancer can hash it to send all of a run's calls to one replica. */
     private static final String RUN = "Concordat-Run";
+
     private static final int MAX_MISSES = 256;
     /** The number of misses after which each resend is delayed by up to 2 ms. */
     private static final int MISSES_BEFORE_PAUSES = 32;
@@ -94,6 +95,7 @@ public final class Exchange<R> {
     private String lastMiss = "";
     /** The number of consecutive misses at that replica. */
     private int missesInARow;
+
     private int busyAnswers;
     /** Whether to ask the transport for a new connection, which the load balancer may route to another replica. */
     private boolean newConnections;

@@ -29,10 +29,12 @@ public final class HeldCall {
     final RunState run;
     /** Tracks the handler's own calls to other services, and the holds that those calls began. */
     final Sender sender;
+
     final Callbacks callbacks;
 
     /** Registers each branch with the request, so that the handler's connections use it. */
     private final HeldBranch.Opener opener;
+
     private final List<HeldBranch> branches = new CopyOnWriteArrayList<>();
     private volatile Hold hold;
 

@@ -36,6 +36,7 @@ public final class Hold {
 
     /** The registry of this service's holds. */
     final Holder owner;
+
     private final String run;
     private final long deadline;
 
@@ -52,6 +53,7 @@ public final class Hold {
 
     /** Whether the hold was dropped or is being prepared. Either way, it accepts no more calls. */
     private boolean ended;
+
     private Future<?> nextCheck;
 
     Hold(Holder owner, Terms terms) {

@@ -35,6 +35,7 @@ public final class Holder {
     private final Integer maxHolds;
     /** The number of requests that the server can handle concurrently. */
     private final int threads;
+
     private final Set<Hold> open = ConcurrentHashMap.newKeySet();
     /** One semaphore per pool. A branch needs a permit for as long as it holds one of the pool's connections. */
     private final Map<DataSource, Semaphore> permitsByPool = Collections.synchronizedMap(new WeakHashMap<>());

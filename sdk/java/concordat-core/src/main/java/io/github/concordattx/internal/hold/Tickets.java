@@ -39,6 +39,7 @@ public final class Tickets {
     private final Set<String> changed = new LinkedHashSet<>();
     /** The holds that this request's calls began, and that it must therefore end. */
     private final List<RemoteHold> begun = new ArrayList<>();
+
     private final boolean followsHeldCalls;
 
     /** Starts without tickets. */

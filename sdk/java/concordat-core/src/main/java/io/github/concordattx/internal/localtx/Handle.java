@@ -41,6 +41,7 @@ public final class Handle {
      * changes to them are only recorded here, and do not reach the driver.
      */
     private boolean ownLacksFlags;
+
     private volatile boolean closed;
 
     /** Creates a handle. If {@code own} is null, a connection is acquired when one is needed outside a run. */

@@ -32,6 +32,7 @@ public final class LocalBranch {
     public final Branch branch;
     /** Keeps successive calls apart if a service holds this branch open across them. */
     final CallBoundary calls;
+
     final Overlap overlap;
     final Settings settings;
     /** The statements that the application has not closed. */

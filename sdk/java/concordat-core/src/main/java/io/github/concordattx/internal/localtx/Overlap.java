@@ -48,6 +48,7 @@ final class Overlap {
     private final LocalBranch local;
     /** The library's own SQL goes through this branch's {@code own} and {@code ownRun}, which fail the run on error. */
     private final Branch branch;
+
     private final Condition currentEnded;
     private final Set<SavepointTransaction> open = new HashSet<>();
     /** Saves round trips by letting consecutive auto-commit queries use one savepoint. */

@@ -73,6 +73,7 @@ final class SavepointTransaction {
     private final LocalBranch local;
     /** The library's own queries go through this branch's {@code own}, which fails the run on error. */
     private final Branch branch;
+
     private final SharedReads sharedReads;
     /** The name of the savepoint that marks the start of this transaction. */
     private String start;

@@ -159,7 +159,8 @@ public final class Session {
     }
 
     /** Emulates auto-commit by running the statement in a local transaction of its own. */
-    private <T> T executeAutoCommit(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+    private <T> T executeAutoCommit(SqlText text, Statement statement, Work<T, SQLException> method)
+            throws SQLException {
         SavepointTransaction single = overlap.begin(Kind.STATEMENT);
         try {
             T result = overlap.execute(this, single, text, statement, method);

@@ -39,6 +39,7 @@ public final class SqlTextScanner {
     private final Set<Form> forms = EnumSet.noneOf(Form.class);
     /** The settings changed for the current transaction only, as with SET LOCAL. */
     private final Set<String> localSettings = new LinkedHashSet<>();
+
     private final Set<String> sessionSettings = new LinkedHashSet<>();
     private final List<SavepointCommand> savepoints = new ArrayList<>();
 

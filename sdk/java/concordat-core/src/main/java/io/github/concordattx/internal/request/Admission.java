@@ -49,9 +49,11 @@ public final class Admission {
 
     /** The signing keys that this service shares with its callers. */
     private final Keys keys;
+
     private final Tracing tracing;
     /** Tracks this replica's holds, and limits the threads that transactional requests may occupy. */
     private final Holder holder;
+
     private final boolean testMode;
     /** The warnings already logged, keyed by HTTP method, route pattern and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();

@@ -36,6 +36,7 @@ public final class Call {
     private final Request request;
     /** This call's entry in the request's history, which shows whether an enclosing local transaction rolled back. */
     private final Effects.Effect effect;
+
     private final Map<String, String> traceHeaders;
     /** Whether the call has ended or was cancelled. The results of a response that arrives later are discarded. */
     private final AtomicBoolean closed = new AtomicBoolean();
@@ -53,6 +54,7 @@ public final class Call {
      * run's monitor, because an asynchronous client may report a body error before the call ends.
      */
     private boolean writesWillCommit;
+
     private Throwable bodyError;
 
     private Call(Request request) {

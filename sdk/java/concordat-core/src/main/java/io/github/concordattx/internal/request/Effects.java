@@ -61,6 +61,7 @@ public final class Effects {
     private final List<Effect> history = new ArrayList<>();
     /** The JSON payloads, by participant name. */
     private final Map<String, String> payloads = new LinkedHashMap<>();
+
     private final List<Callback> callbacks = new ArrayList<>();
 
     /** Appends an effect of the current thread to the history. */

@@ -72,7 +72,7 @@ public final class OutcomeWatcher {
     }
 
     /**
-     * Queries the outcome after {@code pause} milliseconds, and repeats with backoff until the time {@code markerExpiry}.
+     * Queries the outcome after {@code pause} milliseconds, and repeats with backoff until {@code markerExpiry}.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     private void poll(Branch branch, long markerExpiry, long pause) {

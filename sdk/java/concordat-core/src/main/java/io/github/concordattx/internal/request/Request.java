@@ -48,6 +48,7 @@ public final class Request {
     public final Sender sender;
     /** The calls, payloads and callbacks, none of which a database rollback can undo. */
     public final Effects effects = new Effects();
+
     public final Branches branches;
     /** A record of the outgoing calls, used only for reports and error messages. */
     public final CallLog calls = new CallLog();
@@ -149,7 +150,7 @@ public final class Request {
      */
     private long poolWait() {
         synchronized (run) {
-            // The one branch is the branch that is about to connect. A service cannot know what its caller has locked.
+            // The count includes the branch that is connecting. A service cannot know what its caller has locked.
             boolean holdsNothing = run.role != RunState.Role.SERVICE
                     && !called
                     && branches.all().size() == 1;

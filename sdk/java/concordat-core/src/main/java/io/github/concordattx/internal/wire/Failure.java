@@ -35,6 +35,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
         /** The text that follows "failed" in the response header. */
         private final String words;
+
         public final int rank;
 
         Kind(String words, int rank) {

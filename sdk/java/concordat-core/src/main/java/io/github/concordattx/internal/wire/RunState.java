@@ -57,6 +57,7 @@ public final class RunState {
 
     /** Whether the run's first failure was an exception from a nested transaction function. */
     private volatile boolean failedInNestedFunction;
+
     private volatile boolean timedOut;
     /** Whether the request has stopped accepting statements, calls and callbacks. */
     private volatile boolean ended;

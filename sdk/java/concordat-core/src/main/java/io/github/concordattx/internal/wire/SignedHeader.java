@@ -22,6 +22,7 @@ public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String co
     public static final String HEADER = "Concordat-Transaction";
     /** The maximum number of tickets or participants in one header parameter. */
     static final int MAX_LIST = 64;
+
     static final String SEPARATOR = ";sig=";
 
     /**

@@ -36,6 +36,7 @@ public final class Signing {
     private static final Pattern END = Pattern.compile("prepare|drop");
     /** The tolerated difference between the clocks of caller and service, in milliseconds. */
     private static final long CLOCK_SKEW = 30_000;
+
     private static final Pattern NAME = Pattern.compile("(" + Receipt.ID + "):(" + Receipt.RUN + ")");
     private static final Pattern NUMBER = Pattern.compile("[0-9]{1,15}");
     private static final Pattern CALL = Pattern.compile("[A-Za-z0-9]{16}");

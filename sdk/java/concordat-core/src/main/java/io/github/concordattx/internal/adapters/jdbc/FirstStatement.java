@@ -104,7 +104,8 @@ final class FirstStatement {
      */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
-        boolean qualifies = onlyBound && isSingleAndFullyBound() && returnsOnlyCount(method, text) && hasDefaultOptions();
+        boolean qualifies =
+                onlyBound && isSingleAndFullyBound() && returnsOnlyCount(method, text) && hasDefaultOptions();
         return qualifies ? new BeginCarrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
     }
 
@@ -118,8 +119,8 @@ final class FirstStatement {
     }
 
     /**
-     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, it also matches characters
-     * inside literals and comments, but a false match only costs a round trip.
+     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, it also matches
+     * characters inside literals and comments, but a false match only costs a round trip.
      */
     private boolean isSingleAndFullyBound() {
         long placeholders = sql.chars().filter(c -> c == '?').count();

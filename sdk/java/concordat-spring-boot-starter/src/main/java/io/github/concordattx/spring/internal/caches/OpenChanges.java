@@ -20,6 +20,7 @@ final class OpenChanges {
 
     /** The number of changes to each key that are still waiting for an outcome. */
     private final Map<Object, Integer> counts = new ConcurrentHashMap<>();
+
     private final LongSupplier clock;
     /** When the most recent change completed. One shared timestamp avoids having to remember every past key. */
     private final AtomicLong lastOutcome = new AtomicLong(Long.MIN_VALUE);

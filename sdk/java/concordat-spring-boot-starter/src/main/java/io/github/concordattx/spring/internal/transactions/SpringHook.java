@@ -18,6 +18,7 @@ public final class SpringHook implements FrameworkHook {
     /** Whether Spring's transaction support, an optional dependency, is on the class path. */
     public static final boolean TRANSACTIONS =
             ClassPath.has("org.springframework.transaction.TransactionExecutionListener");
+
     static final boolean JPA = ClassPath.has("org.springframework.orm.jpa.EntityManagerHolder")
             && ClassPath.has("jakarta.persistence.EntityManager");
 
