@@ -90,7 +90,7 @@ func TestOperatorSeesARun(t *testing.T) {
 	expectAll(t, operate("tx explain transfer-1"), "has not been submitted", "run firstrun has prepared a branch at shop")
 	expectAll(t, operate("tx resolve transfer-1 --abort --run firstrun"), "--run requires --commit and exactly one ID")
 	expectAll(t, operate("tx resolve transfer-1 other --commit --run firstrun"), "--run requires --commit and exactly one ID")
-	expectAll(t, operate("tx resolve transfer-1 --commit --run short --reason test"), "8 to 15 of", `"short"`) // the node gets the run
+	expectAll(t, operate("tx resolve transfer-1 --commit --run short --reason test"), "8 to 15 characters", `"short"`) // the node gets the run
 
 	expectAll(t, d.shell(submit), committed)
 	expectAll(t, operate("tx get transfer-1"), "RUN", "firstrun", "PREPARED by the application")
