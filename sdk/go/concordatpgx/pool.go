@@ -137,7 +137,7 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	}
 	if r != nil {
 		handle := &localtx.Handle{AcquiredWith: ctx}
-		return acquired{&Pool{db: db{pool: p.db.pool, held: true, request: r, handle: handle}}, handle.Release}, nil
+		return acquired{&Pool{db: db{pool: p.db.pool, pinned: true, request: r, handle: handle}}, handle.Release}, nil
 	}
 
 	conn, err := p.pool.Acquire(ctx)
@@ -147,7 +147,7 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	if request.IsOutside(ctx) {
 		return conn, nil
 	}
-	return acquired{&Pool{db: db{pool: p.db.pool, held: true, outside: conn}, beginOutside: conn.BeginTx}, conn.Release}, nil
+	return acquired{&Pool{db: db{pool: p.db.pool, pinned: true, outside: conn}, beginOutside: conn.BeginTx}, conn.Release}, nil
 }
 
 // acquired implements Conn as a Pool that is restricted to one connection.
@@ -169,8 +169,8 @@ type querier interface {
 
 // db routes the statements of a pool, connection or transaction, either to a request's branch or directly to pgx.
 type db struct {
-	pool *branch.Pool
-	held bool // whether this is a connection or transaction rather than a pool
+	pool   *branch.Pool
+	pinned bool // whether this is a connection or transaction rather than a pool
 
 	// The pgx objects to use outside a run.
 	outside querier
@@ -192,7 +192,7 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 		return nil, pgx.ErrTxClosed
 	case d.request != nil:
 		return d.request, nil
-	case d.held:
+	case d.pinned:
 		return nil, request.RefuseRun(ctx)
 	}
 	return request.ForPool(ctx, d.pool)
@@ -355,7 +355,7 @@ func (d *db) guard(inner pgx.Tx, err error) (pgx.Tx, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &tx{db: db{pool: d.pool, held: true, outside: inner, tx: inner}}, nil
+	return &tx{db: db{pool: d.pool, pinned: true, outside: inner, tx: inner}}, nil
 }
 
 // guardedBatch is a batch sent outside a run. It guards the transaction that the batch may begin.

@@ -127,7 +127,7 @@ func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) 
 	case isLive:
 	case values == nil:
 		return cmp.Or(err, errors.New("rows is closed"))
-	default: // the connection's type map is not safe for concurrent use
+	default:
 		err = r.whenIdle(func() error { return buffered(values) })
 	}
 	if err != nil && r.close(true) == nil {

@@ -38,9 +38,9 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 		return nil, err
 	}
 
-	inner := db{pool: d.pool, held: true, request: r, handle: handle, savepoint: savepoint, prepared: map[string]string{}}
+	inner := db{pool: d.pool, pinned: true, request: r, handle: handle, savepoint: savepoint, prepared: map[string]string{}}
 	t := &tx{db: inner, savepoints: new(int), release: handle.Release}
-	if d.held {
+	if d.pinned {
 		// On an acquired connection, direct statements join this transaction, and ending it does not release the
 		// connection.
 		d.savepoint = savepoint

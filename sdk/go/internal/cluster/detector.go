@@ -87,13 +87,13 @@ func (c *Client) probeAll() bool {
 }
 
 // learn processes a probe's result, and cancels the tries that are no longer worth waiting for.
-func (c *Client) learn(news *Status, err *TryError) {
+func (c *Client) learn(fresh *Status, err *TryError) {
 	d := &c.detector
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	if responded := err == nil || err.status != 0; responded {
-		delete(d.unanswered, news.address)
+		delete(d.unanswered, fresh.address)
 	}
 	if err != nil {
 		return
@@ -101,7 +101,7 @@ func (c *Client) learn(news *Status, err *TryError) {
 
 	for try := range d.waiting {
 		old := try.status
-		if reason := reasonToGiveUp(old, news, d.unanswered[old.address] >= silentAfter); reason != nil {
+		if reason := reasonToGiveUp(old, fresh, d.unanswered[old.address] >= silentAfter); reason != nil {
 			if c.forget(old, old.address) {
 				c.CloseIdleConnections()
 			}
@@ -112,16 +112,16 @@ func (c *Client) learn(news *Status, err *TryError) {
 }
 
 // reasonToGiveUp returns why a try should be cancelled, or nil if it should keep waiting. old is the Status from when
-// the try was sent, and news is a fresh Status that names a leader. silent means that the try's node has stopped
+// the try was sent, and fresh is a fresh Status that names a leader. silent means that the try's node has stopped
 // answering probes.
-func reasonToGiveUp(old, news *Status, silent bool) error {
+func reasonToGiveUp(old, fresh *Status, silent bool) error {
 	switch {
-	case news.ClusterID != old.ClusterID || news.Timeline != old.Timeline:
+	case fresh.ClusterID != old.ClusterID || fresh.Timeline != old.Timeline:
 		return nil
-	case news.Leader != old.Leader && news.Term > old.Term: // a lagging node may report an earlier term's leader
-		return fmt.Errorf("no answer, and node %s leads now", news.Leader)
+	case fresh.Leader != old.Leader && fresh.Term > old.Term: // a lagging node may report an earlier term's leader
+		return fmt.Errorf("no answer, and node %s leads now", fresh.Leader)
 	case silent:
-		return fmt.Errorf("the node no longer answers, but %s does", news.address)
+		return fmt.Errorf("the node no longer answers, but %s does", fresh.address)
 	}
 	return nil
 }

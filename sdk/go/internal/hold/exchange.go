@@ -56,9 +56,11 @@ type Exchange struct {
 // context ended first.
 func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	var (
-		misses, missesInARow, refusals int
-		lastMiss                       string
-		newConnection                  bool
+		misses        int // the number of "elsewhere" answers
+		missesInARow  int // how many of the latest misses came from the same replica
+		refusals      int // the number of "busy" answers
+		lastMiss      string
+		newConnection bool
 	)
 	giveUpAt := e.From.Remaining() / 2 // leave half of the time for a retry
 

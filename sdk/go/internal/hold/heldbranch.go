@@ -25,8 +25,10 @@ type heldCall struct {
 
 	// These are set when the call ends. wrote and watched preserve the branch's Writes.Wrote and Watched, which are
 	// reset for each call.
-	ended, wrote, watched bool
-	lostLocks             bool // a local rollback released row locks on which the caller still relies
+	ended     bool // the call has finished
+	wrote     bool // the call may have written or locked rows
+	watched   bool // the service needs this branch's outcome for callbacks, so it must be prepared even without writes
+	lostLocks bool // a local rollback released row locks on which the caller still relies
 }
 
 // setCalls replaces the calls, and updates the branch's fields that are derived from them.
@@ -69,7 +71,7 @@ func (h *Hold) Borrow(ctx context.Context, scope *localtx.Scope, p *branch.Pool,
 }
 
 func (h *Hold) beginBranch(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
-	options.TakePlace = func(ctx context.Context) (func(), error) { return takePlace(ctx, p, h.holder.maxHolds) }
+	options.TakePlace = func(ctx context.Context) (func(), error) { return acquireSlot(ctx, p, h.holder.maxHolds) }
 	begun, err := localtx.BeginBranch(ctx, scope, p, options)
 	if err != nil {
 		return nil, err
@@ -124,8 +126,8 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	return b.RewindCalls(ctx, kept+1, false)
 }
 
-// joinCalls hands the branch to the request that will prepare it, merging the state of all earlier calls.
-func (b *heldBranch) joinCalls(scope *localtx.Scope) {
+// handOverForPrepare hands the branch to the request that will prepare it, merging the state of all earlier calls.
+func (b *heldBranch) handOverForPrepare(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {
 		b.Writes.Wrote = b.Writes.Wrote || call.wrote

@@ -49,13 +49,13 @@ type Hold struct {
 	cancel func()
 	ended  chan struct{}
 
-	// dropPatience is how long a request to roll back this hold can wait for downstream services to roll back their
+	// dropWait is how long a request to roll back this hold can wait for downstream services to roll back their
 	// holds, as a time.Duration.
-	dropPatience atomic.Int64
+	dropWait atomic.Int64
 
-	// turn is the lock held by the request being served, and guards the fields below. A request must acquire its own
+	// mutex is the lock held by the request being served, and guards the fields below. A request must acquire its own
 	// lock before this one.
-	turn     chan struct{}
+	mutex    chan struct{}
 	unlink   func() bool   // stops ctx from cancelling the current request
 	borrowed []*heldBranch // the branches in use by the current request
 	deadline time.Time     // set by the first call
@@ -95,10 +95,10 @@ func hasEnded() *wire.Failure {
 
 // newHold returns a hold that is serving its first request.
 func newHold(holder *Holder, scope *branch.Scope, cancel func()) *Hold {
-	h := &Hold{holder: holder, run: scope.Run, ended: make(chan struct{}), turn: make(chan struct{}, 1)}
+	h := &Hold{holder: holder, run: scope.Run, ended: make(chan struct{}), mutex: make(chan struct{}, 1)}
 	h.ctx, h.cancel = context.WithCancel(context.Background())
 
-	h.turn <- struct{}{}
+	h.mutex <- struct{}{}
 	h.serve(scope, cancel)
 	go h.supervise()
 	return h
@@ -114,16 +114,16 @@ func (h *Hold) serve(scope *branch.Scope, cancel func()) {
 func (h *Hold) Leave() {
 	h.borrowed = nil
 	h.unlink()
-	h.endTurn()
+	h.unlock()
 }
 
 // Deadline returns when the hold expires. ok is false during the first call, which sets the deadline.
 func (h *Hold) Deadline() (_ time.Time, ok bool) { return h.deadline, h.timer != nil }
 
-// takeTurn locks the hold. It returns false if ctx or the hold ends first.
-func (h *Hold) takeTurn(ctx context.Context) bool {
+// lock locks the hold. It returns false if ctx or the hold ends first.
+func (h *Hold) lock(ctx context.Context) bool {
 	select {
-	case h.turn <- struct{}{}:
+	case h.mutex <- struct{}{}:
 		return true
 	case <-h.ctx.Done():
 	case <-ctx.Done():
@@ -131,24 +131,24 @@ func (h *Hold) takeTurn(ctx context.Context) bool {
 	return false
 }
 
-func (h *Hold) endTurn() {
+func (h *Hold) unlock() {
 	if len(h.steps) == 0 { // no valid ticket refers to this hold
 		h.cancel()
 	}
-	<-h.turn
+	<-h.mutex
 }
 
 // supervise cleans up when the hold ends, and pings its idle connections until then. When a caller loses track of a
 // hold, an agent kills its database sessions, and the pings free their slots in the pool before the timeout.
 func (h *Hold) supervise() {
-	for contexts.Sleep(h.ctx, pingInterval) && h.takeTurn(h.ctx) {
+	for contexts.Sleep(h.ctx, pingInterval) && h.lock(h.ctx) {
 		if slices.ContainsFunc(h.branches, (*heldBranch).IsBroken) {
 			h.rewind(0)
 		}
-		h.endTurn()
+		h.unlock()
 	}
 
-	h.turn <- struct{}{} // never unlocked again
+	h.mutex <- struct{}{} // never unlocked again
 	h.rewind(0)
 	if h.timer != nil {
 		h.timer.Stop()

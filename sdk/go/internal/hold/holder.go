@@ -169,7 +169,7 @@ func (h *Holder) Drop(run wire.Run) wire.Response {
 		return hasEnded().Response()
 	}
 
-	found.dropPatience.Store(int64(run.Timeout))
+	found.dropWait.Store(int64(run.Timeout))
 	found.cancel()
 	<-found.ended
 

@@ -25,9 +25,9 @@ func tooManySteps() *wire.Failure {
 	return wire.RollbackOnly(fmt.Sprintf("a transaction can call one service at most %d times; do more in each call", maxSteps), nil)
 }
 
-// takePlace waits for a free slot under the pool's limit on held branches. A negative limit selects the default, which
+// acquireSlot waits for a free slot under the pool's limit on held branches. A negative limit selects the default, which
 // reserves a quarter of the connections for ordinary requests.
-func takePlace(ctx context.Context, p *branch.Pool, limit int) (free func(), err error) {
+func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), err error) {
 	if limit < 0 {
 		limit = defaultMaxHolds
 		if size := p.Size(); size > 0 {

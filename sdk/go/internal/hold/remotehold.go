@@ -57,16 +57,16 @@ func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange
 	return Exchange{From: from, Send: h.send, Method: http.MethodOptions, Header: h.header, Repeatable: true, Tickets: tickets, end: end}
 }
 
-// DropAll asks services to roll back their holds, waiting for patience or dropTimeout, whichever is longer. If a
+// DropAll asks services to roll back their holds, waiting for maxWait or dropTimeout, whichever is longer. If a
 // service is unreachable, its database's agent ends the hold instead. Each service reports which databases it had read,
 // and DropAll records them so that a later write cannot cause a lost update (see branch.ProtectedReads).
-func DropAll(holds []*Remote, patience time.Duration) {
+func DropAll(holds []*Remote, maxWait time.Duration) {
 	var group sync.WaitGroup
 	for _, h := range holds {
 		group.Add(1)
 		go func() {
 			defer group.Done()
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.Ctx), max(patience, dropTimeout))
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.Ctx), max(maxWait, dropTimeout))
 			defer cancel()
 
 			_, response, _ := h.ending(h.begunBy, wire.Tickets{h.ticket}, wire.Drop).Run(ctx)

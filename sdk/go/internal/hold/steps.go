@@ -21,7 +21,7 @@ func (h *Hold) indexOf(id string) int {
 
 // resume locks the hold for a request, and rolls back to the end of the step with the given id.
 func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
-	if !h.takeTurn(scope.Ctx) {
+	if !h.lock(scope.Ctx) {
 		if err := scope.Ctx.Err(); err != nil {
 			return err
 		}
@@ -31,7 +31,7 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 	// The sender never saw the later steps succeed, so their work must not commit.
 	i := h.indexOf(id)
 	if i < 0 || h.ctx.Err() != nil || !h.rewind(i+1) {
-		h.endTurn()
+		h.unlock()
 		return scope.Failures.Fail(hasEnded())
 	}
 	h.serve(scope, cancel)
@@ -66,7 +66,7 @@ func (h *Hold) UndoAll() { h.rewind(0) }
 // done, which tells the caller that the hold is prepared.
 func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
 	for _, b := range h.branches {
-		b.joinCalls(scope)
+		b.handOverForPrepare(scope)
 		branches = append(branches, b.Branch)
 	}
 
@@ -91,17 +91,17 @@ func (h *Hold) rewind(n int) bool {
 
 	undone := workOf(h.steps[n:])
 	h.steps = h.steps[:n]
-	DropAll(undone.Remotes, time.Duration(h.dropPatience.Load()))
+	DropAll(undone.Remotes, time.Duration(h.dropWait.Load()))
 	h.holder.rolledBack(h.run, undone.Callbacks)
 	return true
 }
 
 // withdraw undoes a step whose ticket was never sent.
 func (h *Hold) withdraw(id string) {
-	if !h.takeTurn(h.ctx) {
+	if !h.lock(h.ctx) {
 		return
 	}
-	defer h.endTurn()
+	defer h.unlock()
 
 	if i := h.indexOf(id); i >= 0 {
 		h.rewind(i)

@@ -19,8 +19,8 @@ func (tx *Tx) RollsBackAfter(ctx context.Context) {
 
 func (tx *Tx) isCancelled() bool { return tx != nil && tx.ctx != nil && tx.ctx.Err() != nil }
 
-// endReturns wakes the goroutines that are waiting for this transaction in AwaitCancelled.
-func (tx *Tx) endReturns() {
+// signalEnded wakes the goroutines that are waiting for this transaction in AwaitCancelled.
+func (tx *Tx) signalEnded() {
 	if returned, ok := tx.scope.Turns.cancellable.LoadAndDelete(tx); ok {
 		close(returned.(chan struct{}))
 	}

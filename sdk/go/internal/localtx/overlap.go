@@ -116,7 +116,8 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	b.current = tx
 
 	switch {
-	case !b.Dialect.ErrorAborts && tx.implicit: // no savepoint is needed, since an error undoes only the statement
+	case !b.Dialect.ErrorAborts && tx.implicit:
+		// In MariaDB and MySQL, a single statement needs no savepoint, because an error undoes only that statement.
 	case !b.Dialect.NestsSavepoints:
 		statements = []string{"SAVEPOINT " + txSavepoint}
 	case b.savepoint != unused:
@@ -201,7 +202,7 @@ func (s *Statement) endBeside() {
 	case tx.aborted:
 	case !tx.implicit:
 		_ = tx.suspend()
-	case b.TracksSettings: // Suspend fails if the rollback would undo a session-level change
+	case b.TracksSettings:
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
 	if b.readsBesideInSavepoint() { // the savepoint was read-only, so this undoes nothing but settings

@@ -24,7 +24,8 @@ func (tx *Tx) followsReadOnlyDefault() bool {
 // databases without read-only savepoints, where the library enforces the access mode.
 func (tx *Tx) inheritReadOnly() error {
 	b := tx.branch
-	if begins := !tx.read && !tx.Wrote && b.current != tx; b.Dialect.SelectReadOnlyDefault == "" || !begins || !tx.followsReadOnlyDefault() {
+	isFirstStatement := !tx.read && !tx.Wrote && b.current != tx
+	if b.Dialect.SelectReadOnlyDefault == "" || !isFirstStatement || !tx.followsReadOnlyDefault() {
 		return nil
 	}
 

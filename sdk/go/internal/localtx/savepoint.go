@@ -64,8 +64,10 @@ type Tx struct {
 
 // savepoint is a point to which a transaction can roll back, with a snapshot of the transaction's counters.
 type savepoint struct {
-	name                                 string
-	effects, readsBeside, settingChanges int
+	name           string
+	effects        int // the number of the request's calls, payloads and callbacks
+	readsBeside    int // the number of reads by other transactions that could see this one's writes
+	settingChanges int // the number of statements that changed a setting
 	// inexact means that the transaction changed settings after this savepoint, and was then suspended. Rolling back to
 	// the recreated savepoint would not undo those changes.
 	inexact bool
@@ -110,7 +112,7 @@ func (tx *Tx) mark(name string) savepoint {
 
 // End commits or rolls back the transaction. A rollback never returns an error: if it fails, so does the whole branch.
 func (tx *Tx) End(commit bool) error {
-	defer tx.endReturns()
+	defer tx.signalEnded()
 
 	err := tx.scope.Turns.InTurn(context.Background(), func() error {
 		if err := tx.branch.MakeIdle(); err != nil {

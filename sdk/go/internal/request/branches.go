@@ -22,9 +22,10 @@ import (
 // Branches holds a request's database transactions, one branch per pool. The exported methods are safe for concurrent
 // use. Methods that access list or hold require the request lock; see localtx.Turns.
 type Branches struct {
-	scope           *localtx.Scope
-	effects         *Effects
-	test, inService bool
+	scope     *localtx.Scope
+	effects   *Effects
+	test      bool // test mode: the branches are ordinary transactions
+	inService bool // the request is a service's handler, not the caller's function
 
 	// These fields are guarded by the request lock.
 	list []*localtx.Branch
@@ -183,7 +184,7 @@ func (bs *Branches) endWork() (lost *wire.Failure) {
 func (bs *Branches) prepare() error {
 	return bs.each(max(bs.scope.Remaining(), branch.StepTimeout), func(b *localtx.Branch, ctx context.Context) error {
 		err := b.Prepare(ctx)
-		bs.effects.addOwn(b.Branch)
+		bs.effects.addOwnBranch(b.Branch)
 
 		// Roll back immediately to avoid a deadlock. Our other branches are being checked for serializability, and that
 		// check may be waiting for another run, which in turn is waiting for this branch.
@@ -207,7 +208,7 @@ func (bs *Branches) commitOnePhase() error {
 		if b.HasFailedToCommit() {
 			b.Rollback(ctx)
 		}
-		bs.effects.addOwn(b.Branch)
+		bs.effects.addOwnBranch(b.Branch)
 		return err
 	})
 }
@@ -233,9 +234,9 @@ func (bs *Branches) leaveHold() {
 	bs.list = nil
 }
 
-// toWatch selects the branch that a service polls to learn the outcome for its callbacks. It prefers a branch that
+// branchToPoll selects the branch that a service polls to learn the outcome for its callbacks. It prefers a branch that
 // wrote, because a read-only branch may be on a replica that cannot prepare.
-func (bs *Branches) toWatch() *localtx.Branch {
+func (bs *Branches) branchToPoll() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {
 			return b

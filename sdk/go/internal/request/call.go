@@ -25,21 +25,22 @@ import (
 type Calls struct {
 	Log wire.CallLog
 
-	sender          hold.Sender
-	turns           *localtx.Turns
-	effects         *Effects
-	usedPool        func() bool
-	test, inService bool
+	sender    hold.Sender
+	turns     *localtx.Turns
+	effects   *Effects
+	usedPool  func() bool
+	test      bool // test mode: calls carry no header
+	inService bool // the request is a service's handler, not the caller's function
 
 	remotes    hold.Remotes
-	turn       chan struct{} // a lock that serializes the calls if the run uses holds
+	sendLock   chan struct{} // a lock that serializes the calls if the run uses holds
 	inProgress atomic.Int32
 
 	unconfirmed atomic.Bool // a service did not confirm serializability; see serializable.go
 }
 
 func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, usedPool func() bool, config Config) *Calls {
-	cs := &Calls{turns: turns, effects: effects, usedPool: usedPool, test: config.Test, inService: config.inService(), turn: make(chan struct{}, 1)}
+	cs := &Calls{turns: turns, effects: effects, usedPool: usedPool, test: config.Test, inService: config.inService(), sendLock: make(chan struct{}, 1)}
 	cs.sender = hold.Sender{Scope: scope, Header: config.Run, Keys: config.Keys, InjectTrace: config.InjectTrace}
 	cs.sender.Holding = config.Run.Hold && !cs.inService // in a service, enterHold sets this
 	return cs
@@ -134,8 +135,8 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err error) {
 	if cs.sender.Holding { // each call needs the previous call's tickets
 		select {
-		case cs.turn <- struct{}{}:
-			defer func() { <-cs.turn }()
+		case cs.sendLock <- struct{}{}:
+			defer func() { <-cs.sendLock }()
 		case <-ctx.Done():
 		case <-cs.sender.Ctx.Done():
 		}

@@ -52,15 +52,15 @@ func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
 	for _, e := range es.list {
 		if e.awaitsOutcome() {
 			taken := *e
-			callbacks = append(callbacks, taken.runIfItFits)
+			callbacks = append(callbacks, taken.runIfOutcomeMatches)
 			e.callback = nil
 		}
 	}
 	return callbacks
 }
 
-// runIfItFits calls the callback if it matches the outcome. A local rollback counts even if the run committed.
-func (e *effect) runIfItFits(committed bool) {
+// runIfOutcomeMatches calls the callback if it matches the outcome. A local rollback counts even if the run committed.
+func (e *effect) runIfOutcomeMatches(committed bool) {
 	if undone := !committed || e.rolledBack; undone == e.onRollback {
 		e.callback()
 	}

@@ -40,8 +40,8 @@ type Summary struct {
 
 // An effect is a call, payload or callback. It is guarded by Effects.mu.
 type effect struct {
-	hasBranches bool // it includes work that commits with the run
-	rolledBack  bool // an enclosing local transaction or savepoint was rolled back
+	hasWork    bool // it includes work that commits with the run
+	rolledBack bool // an enclosing local transaction or savepoint was rolled back
 
 	result      callResult // set for calls only
 	undelivered error      // why the application did not receive the call's response, or nil
@@ -51,9 +51,9 @@ type effect struct {
 	goroutine  string // the goroutine that registered the callback
 }
 
-func (e *effect) wouldCommitAlone() bool { return e.hasBranches && e.rolledBack }
+func (e *effect) survivesLocalRollback() bool { return e.hasWork && e.rolledBack }
 
-func (e *effect) wouldCommitUnnoticed() bool { return e.hasBranches && e.undelivered != nil }
+func (e *effect) commitsDespiteError() bool { return e.hasWork && e.undelivered != nil }
 
 // Summary returns what the request has done so far.
 func (es *Effects) Summary() Summary {
@@ -88,11 +88,11 @@ func (r *Request) AddPayload(p wire.Payload) error {
 	if r.IsSerializable() {
 		return r.Failures.Fail(payloadInSerializable())
 	}
-	return r.Effects.add(&effect{hasBranches: true}, func(sum *Summary) { sum.Payloads = append(sum.Payloads, p) })
+	return r.Effects.add(&effect{hasWork: true}, func(sum *Summary) { sum.Payloads = append(sum.Payloads, p) })
 }
 
-// addOwn records the result of preparing one of the request's branches, or of committing it in one phase.
-func (es *Effects) addOwn(b *branch.Branch) {
+// addOwnBranch records the result of preparing one of the request's branches, or of committing it in one phase.
+func (es *Effects) addOwnBranch(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
@@ -111,7 +111,7 @@ func (es *Effects) addResult(e *effect, result callResult) {
 	defer es.mu.Unlock()
 
 	e.result = result
-	e.hasBranches = len(result.receipts) > 0 || len(result.tickets) > 0 && !result.readOnly
+	e.hasWork = len(result.receipts) > 0 || len(result.tickets) > 0 && !result.readOnly
 	es.sum.Receipts = wire.Union(es.sum.Receipts, result.receipts)
 }
 
@@ -145,14 +145,14 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	defer es.mu.Unlock()
 
 	for _, e := range es.list {
-		if !e.hasBranches || e.result.header == "" || !slices.Contains(headers, e.result.header) {
+		if !e.hasWork || e.result.header == "" || !slices.Contains(headers, e.result.header) {
 			continue
 		}
 
 		hadWork = true
-		e.hasBranches = len(e.result.tickets) > 0
+		e.hasWork = len(e.result.tickets) > 0
 		es.sum.Receipts = slices.DeleteFunc(slices.Clone(es.sum.Receipts), func(receipt string) bool { return slices.Contains(e.result.receipts, receipt) })
-		if e.hasBranches { // held work cannot be discarded, since other calls may already depend on it
+		if e.hasWork { // held work cannot be discarded, since other calls may already depend on it
 			es.failures.ForbidSuccess(wire.RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
 				"return the error, or do not follow the redirect", nil))
 		}
@@ -187,7 +187,7 @@ func (es *Effects) any(matches func(*effect) bool) bool {
 }
 
 func (es *Effects) callsHaveWritten() bool {
-	return es.any(func(e *effect) bool { return e.hasBranches })
+	return es.any(func(e *effect) bool { return e.hasWork })
 }
 
 // unnoticedCall returns the error of a call that appeared to fail although its writes would commit, or nil.
@@ -195,7 +195,7 @@ func (es *Effects) unnoticedCall() error {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	if i := slices.IndexFunc(es.list, (*effect).wouldCommitUnnoticed); i >= 0 {
+	if i := slices.IndexFunc(es.list, (*effect).commitsDespiteError); i >= 0 {
 		return es.list[i].undelivered
 	}
 	return nil

@@ -64,7 +64,7 @@ func (r *Request) check() error {
 		f = cmp.Or(lost, veto)
 	case callInProgress: // its receipts would be missing from the commit
 		f = wire.RollbackOnly("a call is still in progress; wait for all calls before you return", nil)
-	case r.Effects.any((*effect).wouldCommitAlone):
+	case r.Effects.any((*effect).survivesLocalRollback):
 		f = wire.RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
 			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
 	case unnoticed != nil:
@@ -108,7 +108,7 @@ func (r *Request) prepare() error {
 
 	// To run its callbacks, a service polls one branch for the outcome, so that branch must write a marker.
 	if r.config.inService() && r.Effects.hasCallbacks() {
-		r.Branches.toWatch().Watched = true
+		r.Branches.branchToPoll().Watched = true
 	}
 	if err := r.Branches.prepare(); err != nil {
 		return err

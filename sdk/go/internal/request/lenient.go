@@ -16,8 +16,8 @@ import (
 // from. This lets developers find and fix such call sites while migrating an existing application.
 
 // seenStacks contains the call stacks that have used a lenient pool without a context, so that each is symbolized only
-// once. loggedPlaces contains the resulting call sites. One call site can produce several stacks inside an ORM.
-var seenStacks, loggedPlaces sync.Map
+// once. loggedCallSites contains the resulting call sites. One call site can produce several stacks inside an ORM.
+var seenStacks, loggedCallSites sync.Map
 
 type stack [64]uintptr
 
@@ -29,16 +29,16 @@ func logUnmarkedContext() {
 		return
 	}
 
-	place := describePlace(s[:depth])
-	if _, logged := loggedPlaces.LoadOrStore(place, true); !logged {
+	place := describeCallSite(s[:depth])
+	if _, logged := loggedCallSites.LoadOrStore(place, true); !logged {
 		log.Printf("concordat: a statement has reached a lenient pool without the context of its request or transaction, so it commits by itself. "+
 			"If the request waits for it, pass that context. %s. This is logged once for each place:%s", wire.JobAdvice, place)
 	}
 }
 
-// describePlace lists the stack frames in the application's own module, any of which may have dropped the context. If
+// describeCallSite lists the stack frames in the application's own module, any of which may have dropped the context. If
 // there are none, as on a dependency's goroutine, it lists all frames.
-func describePlace(callers []uintptr) string {
+func describeCallSite(callers []uintptr) string {
 	var own, all strings.Builder
 	frames := runtime.CallersFrames(callers)
 	for more := true; more; {
@@ -47,7 +47,7 @@ func describePlace(callers []uintptr) string {
 
 		line := fmt.Sprintf("\n\t%s (%s:%d)", frame.Function, frame.File, frame.Line)
 		all.WriteString(line)
-		if isOfApplication(frame.Function) {
+		if isApplicationCode(frame.Function) {
 			own.WriteString(line)
 		}
 	}
@@ -58,7 +58,7 @@ func describePlace(callers []uintptr) string {
 	return own.String()
 }
 
-func isOfApplication(function string) bool {
+func isApplicationCode(function string) bool {
 	rest, inModule := strings.CutPrefix(function, mainModule())
 	return strings.HasPrefix(function, "main.") || inModule && strings.IndexAny(rest, "./") == 0
 }

@@ -49,7 +49,9 @@ func (in *Incoming) respond(status int) (string, error) {
 	}
 
 	sum := r.Effects.Summary()
-	in.readOnly = len(sum.Own)+len(sum.Receipts) == 0 && (!r.Calls.sender.Holding || in.kept.readOnly)
+	hasReceipts := len(sum.Own)+len(sum.Receipts) > 0
+	wroteInHold := r.Calls.sender.Holding && !in.kept.readOnly
+	in.readOnly = !hasReceipts && !wroteInHold
 	return in.successResponse(), nil
 }
 
@@ -82,7 +84,7 @@ func (in *Incoming) prepareAndWatch() error {
 		return err
 	}
 	if callbacks := r.Effects.TakeCallbacks(); len(callbacks) > 0 {
-		watch(r.ID, r.Branches.toWatch(), callbacks)
+		watch(r.ID, r.Branches.branchToPoll(), callbacks)
 	}
 	return nil
 }

@@ -81,7 +81,11 @@ func users(calls []LoggedCall, participant string) (found []LoggedCall) {
 }
 
 // OwnWork contains the facts about a request that its CallLog does not record.
-type OwnWork struct{ InCaller, AskedToHold, UsedPool bool }
+type OwnWork struct {
+	InCaller    bool // the request is the caller's function, not a service's handler
+	AskedToHold bool // the run uses WithHold
+	UsedPool    bool // the request has used a database itself
+}
 
 // AdviceAfterSecondCall returns advice for a reported second-call failure, or "" if the log does not reveal its cause.
 func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string {

@@ -30,8 +30,9 @@ func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 
 // handlerOutcome records what a framework adapter has reported about a handler.
 type handlerOutcome struct {
-	watched, failed atomic.Bool
-	pattern         atomic.Value // the route pattern as a string; set by WatchHandler
+	watched atomic.Bool  // an adapter has called WatchHandler
+	failed  atomic.Bool  // the handler returned an error or panicked
+	pattern atomic.Value // the route pattern as a string; set by WatchHandler
 }
 
 type handlerOutcomeKey struct{}

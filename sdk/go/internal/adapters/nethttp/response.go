@@ -39,8 +39,8 @@ type bufferedResponse struct {
 	client   context.Context // cancelled when the client disconnects
 	state    responseState
 
-	outcome   handlerOutcome
-	unwatched bool // whether the framework lacks an adapter, and so could hide a handler's failure
+	outcome        handlerOutcome
+	adapterMissing bool // whether the framework lacks an adapter, and so could hide a handler's failure
 
 	before http.Header // the headers before the handler ran
 	header http.Header // the headers when the handler set the status
@@ -69,7 +69,7 @@ func (b *bufferedResponse) WriteHeader(status int) {
 		// Routers send these redirects before running any middleware, so the adapter may be installed without having
 		// seen this request.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
-		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
+		b.adapterMissing = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
 }
 
@@ -119,8 +119,8 @@ func (b *bufferedResponse) finish() {
 
 // answer ends the request. The work may commit only if both the status and the framework indicate success.
 func (b *bufferedResponse) answer(status int) request.Answer {
-	ofFramework, _ := b.outcome.pattern.Load().(string)
-	b.incoming.Matched(cmp.Or(b.inner.Pattern, ofFramework))
+	frameworkPattern, _ := b.outcome.pattern.Load().(string)
+	b.incoming.Matched(cmp.Or(b.inner.Pattern, frameworkPattern))
 
 	switch {
 	case b.outcome.failed.Load():
@@ -129,7 +129,7 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 		}
 		return b.incoming.Withdraw(status)
 
-	case b.unwatched:
+	case b.adapterMissing:
 		// This fails only if the request has ended, in which case it cannot commit anyway.
 		_ = request.From(b.ctx).SetRollbackOnly("the framework could hide a failure", errHiddenFailures)
 		answer := b.incoming.Finish(http.StatusInternalServerError)

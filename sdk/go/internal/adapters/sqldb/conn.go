@@ -21,10 +21,10 @@ type conn struct {
 	*connector
 	loans int // the number of times that database/sql has returned this conn to its pool
 
-	held          *session
-	usedOutside   bool    // whether a statement has run on held, the borrowed connection
+	borrowed      *session
+	usedOutside   bool    // whether a statement has run on borrowed, the borrowed connection
 	markedOutside bool    // whether a statement had an Outside context
-	tx            *sql.Tx // the open transaction on held, or nil
+	tx            *sql.Tx // the open transaction on borrowed, or nil
 	txOutside     bool    // whether tx began with an Outside context
 
 	request   *request.Request // the request that last used this conn, or nil
@@ -90,18 +90,18 @@ func (c *conn) outside(ctx context.Context, f func(target) error) error {
 	switch {
 	case c.tx != nil:
 		return f(c.tx)
-	case c.held != nil:
-		return f(c.held.Conn)
+	case c.borrowed != nil:
+		return f(c.borrowed.Conn)
 	}
 	// Skip broken idle connections here. A retry by database/sql would only replace this wrapper, and would not get
 	// past them.
 	for stale := -1; ; stale-- {
-		held, err := c.db.Conn(ctx)
+		borrowed, err := c.db.Conn(ctx)
 		if err != nil {
 			return err
 		}
-		c.held = &session{Conn: held}
-		if err = f(held); !errors.Is(err, driver.ErrBadConn) {
+		c.borrowed = &session{Conn: borrowed}
+		if err = f(borrowed); !errors.Is(err, driver.ErrBadConn) {
 			return err
 		}
 		if stale < 0 {
@@ -115,9 +115,9 @@ func (c *conn) outside(ctx context.Context, f func(target) error) error {
 }
 
 func (c *conn) giveBack(discard bool) {
-	if c.held != nil {
-		c.held.Release(discard)
-		c.held = nil
+	if c.borrowed != nil {
+		c.borrowed.Release(discard)
+		c.borrowed = nil
 	}
 }
 
@@ -174,7 +174,7 @@ func (c *conn) Ping(ctx context.Context) error {
 	if r := request.From(ctx); r != nil && r.Branches.HasConnection(ctx, &c.pool) {
 		return nil // a real ping needs a second connection, which may not be available
 	}
-	return c.outside(ctx, func(target) error { return c.held.PingContext(ctx) })
+	return c.outside(ctx, func(target) error { return c.borrowed.PingContext(ctx) })
 }
 
 func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(), driver.TxOptions{}) }
@@ -191,7 +191,7 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 	if r == nil {
 		c.txOutside = request.IsOutside(ctx)
 		return c, c.outside(ctx, func(target) (err error) {
-			c.tx, err = c.held.BeginTx(ctx, &sql.TxOptions{Isolation: level, ReadOnly: options.ReadOnly})
+			c.tx, err = c.borrowed.BeginTx(ctx, &sql.TxOptions{Isolation: level, ReadOnly: options.ReadOnly})
 			return err
 		})
 	}
@@ -302,7 +302,7 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 			return err
 		})
 	}
-	if s != nil && c.held == nil && s.loan != c.loans { // prepared on the pool, not on a sql.Conn
+	if s != nil && c.borrowed == nil && s.loan != c.loans { // prepared on the pool, not on a sql.Conn
 		prepared, err := s.shared.get(ctx, c.db, text)
 		if err != nil {
 			return err
@@ -314,7 +314,7 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 	return c.outside(ctx, func(t target) (err error) {
 		var prepared *sql.Stmt
 		if s != nil {
-			if prepared, err = s.bind(ctx, c.held, t, nil); err != nil {
+			if prepared, err = s.bind(ctx, c.borrowed, t, nil); err != nil {
 				return err
 			}
 		}

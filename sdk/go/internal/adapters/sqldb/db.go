@@ -55,7 +55,7 @@ func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 		}
 		if r == nil {
 			wrapped.usedOutside = true
-			return wrapped.outside(ctx, func(target) error { return wrapped.held.Raw(f) })
+			return wrapped.outside(ctx, func(target) error { return wrapped.borrowed.Raw(f) })
 		}
 		return r.Branches.Do(ctx, wrapped.source(r), localtx.Raw, func(s *localtx.Statement) error { return s.Conn.(*session).Raw(f) })
 	})

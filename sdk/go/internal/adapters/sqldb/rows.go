@@ -30,14 +30,14 @@ type resultSet struct {
 }
 
 func (r *rows) open(statement *localtx.Statement) {
-	r.reach()
+	r.addResultSet()
 	if r.statement = statement; statement != nil {
 		statement.Rows = r
 	}
 }
 
-// reach appends an entry to sets for the result set at which live is positioned.
-func (r *rows) reach() {
+// addResultSet appends an entry to sets for the result set at which live is positioned.
+func (r *rows) addResultSet() {
 	columns, _ := r.live.Columns() // Next reports the error
 	r.sets = append(r.sets, &resultSet{columns: columns})
 }
@@ -59,7 +59,7 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 	if set.err = cmp.Or(set.err, r.live.Err()); set.err != nil {
 		r.finish(set.err, seen)
 	} else if r.live.NextResultSet() {
-		r.reach()
+		r.addResultSet()
 	} else {
 		r.err = r.live.Err()
 		r.finish(r.err, false)

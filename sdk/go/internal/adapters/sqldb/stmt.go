@@ -63,10 +63,10 @@ func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, 
 	c.mu.Unlock()
 	switch {
 	case c.savepoint != nil, c.tx == nil && request.From(ctx) != nil:
-	case c.held == nil:
+	case c.borrowed == nil:
 		_, err = s.shared.get(ctx, c.db, text)
 	default:
-		err = c.outside(ctx, func(t target) error { _, err := s.bind(ctx, c.held, t, nil); return err })
+		err = c.outside(ctx, func(t target) error { _, err := s.bind(ctx, c.borrowed, t, nil); return err })
 	}
 	if err != nil {
 		_ = s.Close()
@@ -110,7 +110,7 @@ func (s *stmt) Close() (err error) {
 	c := s.conn
 	if s.inRun == nil {
 		err = s.unbind()
-	} else if s.loan == c.loans { // otherwise, or if this fails, the branch closes it when the request ends
+	} else if s.loan == c.loans {
 		_ = s.inRun.WhenIdle(func() error { err = s.unbind(); return nil })
 	}
 	c.mu.Lock()
