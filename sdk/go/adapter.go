@@ -183,8 +183,11 @@ func (c Call) Do(ctx context.Context) error {
 // because the body was truncated. Pass that response's [Reply.Receipts] and a non-nil cause.
 //
 // The application now believes that the call failed, but its writes would still commit. If the call or its Redirects
-// wrote anything, the request therefore ends with [ErrRollbackOnly] instead of succeeding. The exception is a redirect
-// response: if a later call follows the redirect, the request can still succeed.
+// wrote anything, the handler or transaction function that made the call therefore fails with [ErrRollbackOnly], even
+// if it reports success.
+//
+// An adapter that cannot tell whether its client will follow a redirect may report the redirect as undelivered. A later
+// call that lists the same receipts in [Call.Redirects] cancels that report.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	c.internal().Undelivered(ctx, receipts, cause)
 }

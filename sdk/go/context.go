@@ -53,8 +53,8 @@ func Independent(ctx context.Context) error {
 }
 
 // Outside returns a context for work that is not part of the run. Its statements use another connection and commit on
-// their own, even on a strict pool, and its calls carry no transaction header. The context is cancelled with ctx, so
-// add [context.WithoutCancel] for work that outlives the request.
+// their own, and its calls carry no transaction header. Wrapped pools always accept this context. It is cancelled with
+// ctx, so add [context.WithoutCancel] for work that outlives the request.
 //
 // The work cannot see the request's uncommitted rows. If a background job needs those rows, start it from [AfterCommit]
 // or from a database-backed job queue. Only the queue survives a crash.

@@ -11,9 +11,12 @@ import (
 // A DBOption configures a wrapped pool.
 type DBOption func(*branch.Pool)
 
-// Lenient allows statements whose context is neither in a run nor marked as outside work. They commit on their own, as
-// they did before the pool was wrapped. Use this option while migrating an existing application: the pool uses package
-// log to report, once each, the call sites that a strict pool would reject. Remove the option when you have fixed them.
+// Lenient allows statements whose context is neither in a run nor marked as outside work, such as [context.Background].
+// By default, a pool is strict, and rejects them. On a lenient pool they commit on their own, as they did before the
+// pool was wrapped.
+//
+// Use this option while migrating an existing application. The pool logs each call site that a strict pool would
+// reject, once, with the standard logger. Remove the option when you have fixed them.
 //
 // A lenient pool still rejects such a statement on the goroutine where [Service.Middleware] or [Client.Transaction]
 // began the transaction's work. On other goroutines, the statement commits outside the transaction and is only logged.
@@ -68,9 +71,11 @@ func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 // as needed for pgx's CopyFrom. Inside a run, this is the branch's connection. f must not end a transaction or use a
 // wrapped pool.
 //
-// The library cannot see whether f sets a tenant or role, so it fails the run if other work could inherit one. This
-// applies to statements on another connection before c is closed, to later calls with [WithHold], and to anything that
-// follows a transaction that is open on c.
+// The library cannot see whether f sets a tenant or role, so it fails the run if other work could inherit one:
+//
+//   - A statement runs on another connection from the same pool before c is closed.
+//   - A later call uses the same database in a transaction with [WithHold].
+//   - f ran inside a local transaction on c, and another statement follows that transaction.
 func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 	return sqldb.Raw(ctx, c, f)
 }

@@ -7,9 +7,9 @@ import (
 )
 
 // Middleware lets the routes in [ServiceConfig] take part in their callers' transactions. Wrap your router with it, or
-// pass it to Echo's WrapMiddleware. A request without a transaction commits on its own, and strict pools accept its
-// context. If a transaction cannot be verified or targets an unlisted route, the response is 403 and the handler does
-// not run.
+// pass it to Echo's WrapMiddleware. A request without a transaction can use wrapped pools as usual, and its work
+// commits on its own. If a transaction cannot be verified or targets an unlisted route, the response is 403 and the
+// handler does not run.
 //
 // [TransactionHeader] is hidden from handlers, and transactional responses carry "Cache-Control: no-store".
 //

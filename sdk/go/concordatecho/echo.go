@@ -28,6 +28,8 @@ func ReportErrors(e *echo.Echo) {
 	}
 }
 
+// watch is the middleware that reports a handler's error or panic. WatchHandler returns the function that marks the
+// request as failed.
 func watch(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c echo.Context) error {
 		failed := concordat.WatchHandler(c.Request().Context(), c.Path())

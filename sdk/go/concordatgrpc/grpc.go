@@ -33,6 +33,7 @@ const (
 	receiptsKey    = "concordat-receipts"
 	methodKey      = "concordat-method" // the method that began a hold, for routing the request that ends it
 
+	// The library's own RPC, which prepares or rolls back a hold. It takes the place of the OPTIONS request in HTTP.
 	holdsService = "concordat.Holds"
 	endMethod    = "End"
 )
@@ -59,6 +60,8 @@ func ServerOptions(service *concordat.Service) []grpc.ServerOption {
 // application code.
 func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	end := func(_ any, ctx context.Context, _ func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+		// Join handles a request to end a hold entirely by itself, and returns the answer. If there is no answer, the
+		// request was something else.
 		_, incoming, answer := service.Join(ctx, http.MethodOptions, "/", incomingHeader(ctx))
 		if incoming != nil {
 			incoming.Close()
@@ -82,20 +85,24 @@ func DialOptions() []grpc.DialOption {
 
 type server struct{ service *concordat.Service }
 
+// serve is the unary server interceptor. The library works in terms of HTTP, so an RPC is presented to it as a POST to
+// the method's name, with status 200 for success and 500 for an error.
 func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
 	ctx, incoming, answer := s.service.Join(ctx, http.MethodPost, info.FullMethod, incomingHeader(ctx))
-	if answer != nil {
+	if answer != nil { // the library answers the call itself, for example to refuse it
 		return nil, send(ctx, *answer)
 	}
 
 	ctx = withoutTransaction(ctx)
-	if incoming == nil {
+	if incoming == nil { // there is no transaction for this interceptor to finish
 		return handler(ctx, req)
 	}
 	defer incoming.Close()
 	incoming.Matched(info.FullMethod)
 
 	outcome := http.StatusInternalServerError // stays 500 if the handler panics
+
+	// Finish prepares or rolls back the work. If the work cannot commit, the error replaces the handler's response.
 	defer func() {
 		if failure := send(ctx, incoming.Finish(outcome)); failure != nil {
 			resp = nil
@@ -122,6 +129,7 @@ var grpcCodes = map[int]codes.Code{
 	http.StatusInternalServerError: codes.Internal,
 }
 
+// httpStatus is the inverse of grpcCodes, for the result of an outgoing call.
 func httpStatus(err error) int {
 	for httpStatus, code := range grpcCodes {
 		if code == status.Code(err) {
@@ -145,6 +153,7 @@ func send(ctx context.Context, answer concordat.Answer) error {
 	return status.Error(cmp.Or(grpcCodes[answer.Status], codes.Internal), answer.Err.Error())
 }
 
+// incomingHeader returns the call's metadata as HTTP headers, or nil if the call carries no transaction.
 func incomingHeader(ctx context.Context) http.Header {
 	if len(metadata.ValueFromIncomingContext(ctx, transactionKey)) == 0 {
 		return nil
@@ -178,12 +187,13 @@ func toHeader(md metadata.MD) http.Header {
 	return header
 }
 
+// serveStream is the stream server interceptor. It rejects streams that carry a transaction.
 func (s server) serveStream(implementation any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	if len(metadata.ValueFromIncomingContext(stream.Context(), transactionKey)) > 0 {
 		return errStream
 	}
 
-	// Mark the stream's context as an ordinary request, so that a strict pool accepts it.
+	// Join marks the context as a request without a transaction. By default, a wrapped pool rejects unmarked contexts.
 	ctx, _, answer := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
 	if answer != nil {
 		return send(ctx, *answer)
@@ -211,6 +221,8 @@ func withHeader(ctx context.Context, header http.Header) context.Context {
 	return metadata.NewOutgoingContext(ctx, md)
 }
 
+// call is the unary client interceptor. Call.Do adds the signed header, invokes Send once or several times, and
+// collects the receipts from the trailer.
 func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
 	host := path.Base(conn.Target()) // strips the resolver from a target such as dns:///seats:443
 	c := concordat.Call{Method: http.MethodPost, Host: host, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
@@ -254,6 +266,7 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 	}
 }
 
+// reply translates the result of an RPC for the library. Status 0 means that there was no response.
 func reply(method string, trailer metadata.MD, err error) concordat.Reply {
 	r := concordat.Reply{Status: httpStatus(err), Receipts: trailer[receiptsKey], Target: method, Describe: func() string { return status.Convert(err).String() }}
 
@@ -264,6 +277,7 @@ func reply(method string, trailer metadata.MD, err error) concordat.Reply {
 	return r
 }
 
+// openStream is the stream client interceptor. It rejects streams inside a transaction.
 func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (stream grpc.ClientStream, err error) {
 	if concordat.InTransaction(ctx) {
 		return nil, errStream

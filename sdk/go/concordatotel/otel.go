@@ -30,6 +30,9 @@ type tracer struct{ otel trace.Tracer }
 
 func (t tracer) Start(ctx context.Context, name string, incoming http.Header) (context.Context, func(map[string]any, bool)) {
 	kind := trace.SpanKindInternal
+
+	// Continue the caller's trace from the request headers, unless the application's own instrumentation has already
+	// started a server span.
 	if instrumented := trace.SpanContextFromContext(ctx).IsValid(); incoming != nil && !instrumented {
 		ctx = propagation.TraceContext{}.Extract(ctx, propagation.HeaderCarrier(incoming))
 		kind = trace.SpanKindServer

@@ -32,11 +32,12 @@ import (
 // buffered. If a statement's context is cancelled during execution, pgx closes the connection by default, and the
 // request cannot commit.
 //
-// A Pool is strict by default; see concordat.WrapDB.
+// By default, a Pool rejects a statement that has lost its request's context, because the statement would commit
+// outside the transaction; see concordat.WrapDB.
 type Pool struct {
 	pool         *pgxpool.Pool
 	db           db
-	beginOutside func(context.Context, pgx.TxOptions) (pgx.Tx, error)
+	beginOutside func(context.Context, pgx.TxOptions) (pgx.Tx, error) // begins a real transaction, outside a run
 }
 
 // Wrap wraps a pool. Keep the original pool for Close, Ping and Stat.
@@ -101,9 +102,9 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 	switch {
 	case err != nil:
 		return nil, err
-	case r == nil && request.IsOutside(ctx):
+	case r == nil && request.IsOutside(ctx): // explicitly marked as outside work
 		return p.beginOutside(ctx, options)
-	case r == nil:
+	case r == nil: // not in a run, so make sure that no run uses this transaction later
 		return p.db.guard(p.beginOutside(ctx, options))
 	case options.BeginQuery != "" || options.CommitQuery != "":
 		return nil, errors.New("concordat: a transaction in a run is a savepoint, so it cannot have a BeginQuery or CommitQuery")
@@ -135,6 +136,9 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Inside a run, no real connection is acquired. The statements go to the branch's connection, and the handle lets
+	// the library tell this Conn from others that share it.
 	if r != nil {
 		handle := &localtx.Handle{AcquiredWith: ctx}
 		return acquired{&Pool{db: db{pool: p.db.pool, pinned: true, request: r, handle: handle}}, handle.Release}, nil
@@ -178,7 +182,7 @@ type db struct {
 
 	// The state of a connection or transaction inside a run.
 	request   *request.Request
-	handle    *localtx.Handle
+	handle    *localtx.Handle   // identifies the connection among those that share the branch
 	savepoint *localtx.Tx       // the open local transaction, or nil
 	prepared  map[string]string // the SQL of prepared statements, by name
 	closed    bool
@@ -193,6 +197,8 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 	case d.request != nil:
 		return d.request, nil
 	case d.pinned:
+		// This connection or transaction was opened outside a run. A run's statement would commit on its own here, so
+		// RefuseRun returns an error if ctx belongs to one.
 		return nil, request.RefuseRun(ctx)
 	}
 	return request.ForPool(ctx, d.pool)
@@ -264,7 +270,7 @@ func (d *db) query(ctx context.Context, r *request.Request, err error, sql strin
 			if err == nil {
 				result = newRows(s, live, conn)
 				result.statement = s
-				s.Rows = result
+				s.Rows = result // lets the next statement buffer these rows to free the connection
 			}
 			return err
 		})
@@ -275,6 +281,8 @@ func (d *db) query(ctx context.Context, r *request.Request, err error, sql strin
 	return result
 }
 
+// SendBatch sends a batch. Inside a run, it reads all results into memory before it returns, so that the branch's
+// connection is free for other statements.
 func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	r, err := d.route(ctx)
 	switch {
@@ -285,11 +293,14 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	case r == nil:
 		return guardedBatch{d.outside.SendBatch(ctx, batch), d}
 	}
+
 	results := &batchResults{queries: batch.QueuedQueries}
 	queries := batch.QueuedQueries
+
+	// Batch.BeginTx queues a BEGIN as the first statement, which must not reach the database. Begin a local transaction
+	// instead, run the rest of the batch in it, and make up the result of the BEGIN.
 	if len(queries) > 0 && d.savepoint == nil {
 		if control, ok := sqltext.ParseControl(queries[0].SQL); ok && control.Begin {
-			// This BEGIN was queued by Batch.BeginTx.
 			if results.tx, err = d.begin(ctx, r, control.Mode); err != nil {
 				return failedBatch(batch, err)
 			}
@@ -298,6 +309,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 			results.rows = []*rows{{tag: pgconn.NewCommandTag("BEGIN")}}
 		}
 	}
+
 	// Send the batch without its callbacks. They run later, when they are free to use the pool.
 	plain := &pgx.Batch{}
 	var statements []sqltext.SQL
@@ -305,6 +317,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 		plain.Queue(q.SQL, q.Arguments...)
 		statements = append(statements, d.statement(q.SQL, q.Arguments))
 	}
+
 	results.err = d.do(ctx, r, statements, func(s *localtx.Statement, conn *pgx.Conn) error {
 		sent := conn.SendBatch(s.Ctx, plain)
 		for range statements {
@@ -325,6 +338,8 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 }
 
 // failedBatch is like pgx.FailedBatchResults, which older versions lack.
+//
+// If the batch would have begun a transaction, its Tx method returns a closed transaction rather than nil.
 func failedBatch(batch *pgx.Batch, err error) pgx.BatchResults {
 	results := &batchResults{err: err}
 	if batch.Len() > 0 {

@@ -21,17 +21,17 @@ import (
 // rows implements pgx.Rows inside a run. It streams from the connection until another statement in the request needs
 // that connection, and then buffers the remaining rows in memory.
 type rows struct {
-	whenIdle  func(func() error) error
-	statement *localtx.Statement // nil in a batch
+	whenIdle  func(func() error) error // runs a function while no statement is using the connection
+	statement *localtx.Statement       // receives the query's final result; nil in a batch
 	conn      *pgx.Conn
 	startErr  error // the error returned by Query itself
 
 	mu      sync.Mutex
-	live    pgx.Rows // nil once the connection is free
+	live    pgx.Rows // the rows that are streaming; nil once they are buffered or closed
 	started bool     // whether live is positioned on a row
 	fields  []pgconn.FieldDescription
-	current [][]byte
-	rest    [][][]byte
+	current [][]byte   // the raw column values of the current buffered row
+	rest    [][][]byte // the buffered rows that follow it
 	tag     pgconn.CommandTag
 	err     error // the error to report after the buffered rows
 }
@@ -40,6 +40,7 @@ func newRows(s *localtx.Statement, live pgx.Rows, conn *pgx.Conn) *rows {
 	return &rows{whenIdle: s.WhenIdle, conn: conn, live: live, fields: slices.Clone(live.FieldDescriptions())}
 }
 
+// clone copies a row's raw values, because pgx reuses their memory for the next row.
 func clone(values [][]byte) [][]byte {
 	values = slices.Clone(values)
 	for i := range values {
@@ -48,8 +49,10 @@ func clone(values [][]byte) [][]byte {
 	return values
 }
 
-// finish frees the connection for the next statement. Pass seen as true if any resulting error is returned to the
-// application. An error that the application never sees prevents the commit.
+// finish closes the streaming rows, which frees the connection, and records the query's result.
+//
+// seen says whether an error is being returned to the application. A query can fail in rows that the application never
+// reads. The application then believes that the query succeeded, so an unseen error prevents the commit.
 func (r *rows) finish(seen bool) {
 	r.live.Close()
 	r.tag = r.live.CommandTag()
@@ -60,18 +63,21 @@ func (r *rows) finish(seen bool) {
 	}
 }
 
+// markSeen records that the application has reached the end of the buffered rows, and therefore any error after them.
 func (r *rows) markSeen() {
 	if r.statement != nil {
 		r.statement.MarkSeen()
 	}
 }
 
+// Buffer reads the remaining rows into memory. The library calls it when another statement needs the connection.
 func (r *rows) Buffer() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.live == nil {
 		return
 	}
+
 	if r.started {
 		r.current = clone(r.live.RawValues())
 	}
@@ -90,6 +96,7 @@ func (r *rows) Next() bool {
 		}
 		return r.started
 	}
+
 	if r.current = nil; len(r.rest) == 0 {
 		r.markSeen()
 		return false
@@ -98,6 +105,7 @@ func (r *rows) Next() bool {
 	return true
 }
 
+// close discards the remaining rows, and returns the query's error. See finish for the meaning of seen.
 func (r *rows) close(seen bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -113,7 +121,8 @@ func (r *rows) close(seen bool) error {
 
 func (r *rows) Close() { _ = r.close(false) }
 
-// decode calls live while the rows are streaming, and buffered afterwards. As in pgx, an error closes the rows.
+// decode decodes the current row with one of two functions: live if the rows are still streaming, and buffered if they
+// are in memory. As in pgx, an error closes the rows.
 func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) error) error {
 	isLive, values, err := func() (bool, [][]byte, error) {
 		r.mu.Lock()
@@ -123,13 +132,16 @@ func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) 
 		}
 		return true, nil, live(r.live)
 	}()
+
 	switch {
-	case isLive:
+	case isLive: // already decoded above
 	case values == nil:
 		return cmp.Or(err, errors.New("rows is closed"))
 	default:
+		// Decoding uses the connection's type map, which is not safe for concurrent use, so wait for other statements.
 		err = r.whenIdle(func() error { return buffered(values) })
 	}
+
 	if err != nil && r.close(true) == nil {
 		r.err = err
 	}
@@ -146,6 +158,7 @@ func (r *rows) Scan(dest ...any) error {
 		func(values [][]byte) error { return pgx.ScanRow(r.conn.TypeMap(), r.fields, values, dest...) })
 }
 
+// Values decodes a buffered row as pgx would: NULL becomes nil, and an unknown type becomes a string or bytes.
 func (r *rows) Values() (result []any, err error) {
 	err = r.decode(func(live pgx.Rows) (err error) { result, err = live.Values(); return err }, func(values [][]byte) (err error) {
 		result = make([]any, len(values))
@@ -201,6 +214,7 @@ func (r *rows) TypeMap() *pgtype.Map {
 	return r.conn.TypeMap()
 }
 
+// row implements pgx.Row inside a run.
 type row struct{ rows *rows }
 
 func (r row) Scan(dest ...any) error {
@@ -221,6 +235,7 @@ type batchResults struct {
 
 func (b *batchResults) Tx() pgx.Tx { return b.tx }
 
+// next removes and returns the next result. If none is left, it returns rows that report an error.
 func (b *batchResults) next() *rows {
 	if len(b.rows) == 0 {
 		err := cmp.Or(b.err, errors.New("no more results in batch"))

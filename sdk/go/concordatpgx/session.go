@@ -10,7 +10,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 )
 
-// session implements branch.Conn with a pgxpool connection.
+// session implements branch.Conn with a pgxpool connection. The library sends its own SQL through it, for example to
+// begin and prepare a branch.
 type session struct{ conn *pgxpool.Conn }
 
 func connector(pool *pgxpool.Pool) func(context.Context) (branch.Conn, error) {
@@ -28,6 +29,7 @@ func (s *session) Exec(ctx context.Context, sql string) error {
 	return err
 }
 
+// Query returns the last column of each row, which must be text.
 func (s *session) Query(ctx context.Context, sql string, args ...any) ([]string, error) {
 	rows, _ := s.conn.Query(ctx, sql, args...) // CollectRows reports the error
 	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (string, error) {
@@ -36,6 +38,7 @@ func (s *session) Query(ctx context.Context, sql string, args ...any) ([]string,
 	})
 }
 
+// Begin begins an ordinary transaction for test mode, and returns the function that ends it.
 func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool) error, error) {
 	tx, err := s.conn.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.TxIsoLevel(strings.ToLower(isolation))})
 	if err != nil {
@@ -49,11 +52,14 @@ func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool
 	}, nil
 }
 
+// Physical identifies the underlying connection, which stays the same across checkouts.
 func (s *session) Physical() any { return s.conn.Conn() }
 
+// Release returns the connection to the pool. With discard, it closes the connection first, so that the pool destroys
+// it.
 func (s *session) Release(discard bool) {
 	if discard {
-		_ = s.conn.Conn().PgConn().Conn().Close()
+		_ = s.conn.Conn().PgConn().Conn().Close() // close the socket first, so that the next line cannot block
 		_ = s.conn.Conn().Close(context.Background())
 	}
 	s.conn.Release()

@@ -20,7 +20,7 @@ import (
 
 // tx implements pgx.Tx for the application. Like a pgx transaction, it is not safe for concurrent use.
 type tx struct {
-	db
+	db                // routes the statements; db.tx is the real transaction outside a run, and nil inside one
 	nested     string // the savepoint name if this is a nested transaction inside a run
 	savepoints *int   // a counter for savepoint names, shared with the outermost transaction
 	release    func() // frees the connection of the outermost transaction
@@ -32,6 +32,7 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 		return nil, errors.New("concordat: the connection is in a transaction already")
 	}
 
+	// A handle stands for one connection as the application sees it. A transaction on the pool gets a new one.
 	handle := cmp.Or(d.handle, &localtx.Handle{})
 	savepoint, err := r.Branches.Begin(ctx, localtx.Source{Pool: d.pool, Handle: handle}, mode)
 	if err != nil {
@@ -49,6 +50,7 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 	return t, nil
 }
 
+// Begin begins a nested transaction, which is a savepoint, as it is in pgx.
 func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 	r, err := t.route(ctx)
 	if err != nil {
@@ -80,12 +82,14 @@ func (t *tx) Rollback(ctx context.Context) error {
 	return t.end(ctx, false)
 }
 
+// end commits or rolls back a transaction inside a run.
 func (t *tx) end(ctx context.Context, commit bool) (err error) {
 	switch {
 	case t.closed:
 		return pgx.ErrTxClosed
 	case t.nested == "":
-		t.release() // release first, because End wakes up waiting statements
+		// Release the connection first. End wakes up waiting statements, which must not find it still in use.
+		t.release()
 		err = translate(t.savepoint.End(commit))
 	case commit:
 		_, err = t.Exec(ctx, "RELEASE SAVEPOINT "+t.nested)
@@ -96,6 +100,8 @@ func (t *tx) end(ctx context.Context, commit bool) (err error) {
 	return err
 }
 
+// Prepare prepares a statement. Inside a run, it also remembers the SQL, because the application may execute the
+// statement by name, and the library needs the text to tell what the statement does.
 func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn.StatementDescription, err error) {
 	if t.tx != nil {
 		return t.tx.Prepare(ctx, name, sql)

@@ -24,11 +24,14 @@ type Options struct {
 	// application passed to its first BeginTx. Either may be empty.
 	Declared, Asked string
 
-	// MayBlockOthers reports whether the run may already hold a connection or lock that others are waiting for.
+	// MayBlockOthers reports whether the run may already hold a connection or lock that others are waiting for. If so,
+	// the wait for a connection is limited; see connect.
 	MayBlockOthers bool
+
 	// TakePlace is set only for a held branch, which keeps its connection between calls. A pool allows a limited number
 	// of these, and TakePlace waits for a free slot.
 	TakePlace func(context.Context) (free func(), err error)
+
 	// Savepoints returns the SQL that sets the branch's initial savepoints. It is sent right after the transaction
 	// starts, in the same round trip if the dialect allows that.
 	Savepoints func(*Dialect) []string
@@ -40,7 +43,7 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, connectCtx: ctx}
 		b.chooseIsolation(options.Declared, options.Asked)
 		if options.TakePlace != nil {
-			b.Depth = 1
+			b.Depth = 1 // a held branch has one savepoint per call, and this is its first call
 		}
 
 		if err := b.connect(ctx, options); err != nil {
@@ -62,6 +65,8 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		// No application statement has run yet, so these two errors can be retried transparently.
 		switch {
 		case hasState(err, stateListsSettings) && !b.TracksSettings:
+			// An administrator has listed settings that stored functions change, and begin_branch insists that the
+			// branch track them. Tracking costs extra statements, so a pool turns it on only after this error.
 			p.listsSettings.Store(true)
 		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
 		default:
@@ -70,8 +75,11 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 	}
 }
 
-// connect acquires a connection. Waiting for pools can deadlock just like waiting for locks, so a run that may already
-// hold other resources waits only briefly.
+// connect acquires a connection.
+//
+// Waiting for pools can deadlock just like waiting for locks: one run holds the last connection of pool A and waits for
+// pool B, while another does the opposite. A run that may already hold other resources therefore waits only briefly,
+// and then fails with a conflict so that it is retried.
 func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	limited := ctx
 	limit := b.scope.ConnectionTimeout()
@@ -95,12 +103,12 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 
 	var refusal *wire.Failure
 	switch {
-	case errors.As(err, &refusal):
+	case errors.As(err, &refusal): // a configuration error, such as a pool that is too small for holds
 		return b.scope.Failures.Fail(refusal)
-	case limited.Err() != nil && ctx.Err() == nil:
+	case limited.Err() != nil && ctx.Err() == nil: // our own time limit has expired
 		return b.Fail(&wire.Failure{Kind: wire.ErrConflict, Conflict: wire.LockTimeout, Message: fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err)})
 	case !errors.Is(ctx.Err(), context.Canceled):
-		b.scope.Failures.MarkUnavailable()
+		b.scope.Failures.MarkUnavailable() // if the run rolls back, report an outage rather than an application error
 	}
 	return Final(err)
 }
@@ -119,6 +127,7 @@ func (b *Branch) beginArguments() string {
 	return fmt.Sprintf("'%s', %s, %s, %t, %s, %d", b.scope.Run, timeout, lockTimeout, b.independent, participant, schemaVersion)
 }
 
+// setReceipt validates and stores the branch's receipt, and caches the participant's name in the pool.
 func (b *Branch) setReceipt(text string) error {
 	var ok bool
 	if b.receipt, ok = wire.ParseReceipt(text, b.scope.Run); !ok {

@@ -36,9 +36,9 @@ const StepTimeout = 5 * time.Second
 type state int
 
 const (
-	running state = iota
-	prepared
-	done
+	running  state = iota // the transaction is open and accepts statements
+	prepared              // the transaction is prepared, and awaits the decision
+	done                  // the branch has ended, or has been left to the agent
 )
 
 // Branch is a request's transaction in one database. A held branch passes from one request to the next. A Branch is not
@@ -48,7 +48,8 @@ type Branch struct {
 	Conn    Conn // nil once released
 	Dialect *Dialect
 
-	// The packages that execute statements in the branch maintain these fields.
+	// Packages localtx and hold maintain these fields as they execute the application's statements. This package reads
+	// them to decide how to end the branch, for example whether it certainly needs a prepare.
 	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
 	Queried         bool // a statement of any other kind was sent
 	SentWrite       bool // a statement looked like a write
@@ -58,25 +59,25 @@ type Branch struct {
 	HasEarlierCalls bool // the branch contains work from an earlier call in its hold
 	callState
 
-	scope        *Scope
-	protocol     protocol
-	independent  bool
-	isolation    string // empty if the branch uses the session's default and has not looked it up
-	maybeLowered bool   // a local transaction chose the level, which may be below the default
+	scope        *Scope   // the request that is using the branch
+	protocol     protocol // sends the database-specific SQL that begins and ends the branch
+	independent  bool     // the run may have other branches in the same database
+	isolation    string   // empty if the branch uses the session's default and has not looked it up
+	maybeLowered bool     // a local transaction chose the level, which may be below the default
 
 	connectCtx context.Context // the context with which Conn was acquired
 	tenant     string          // the tenant in connectCtx
 	discard    bool            // Conn must be closed instead of returning to the pool
 	freePlace  func()          // frees the slot taken under the pool's limit on held branches; may be nil
 
-	begun         bool
+	begun         bool // the database transaction was started successfully
 	state         state
 	receipt       wire.Receipt // zero until the prepared transaction's name is chosen
 	watchedUntil  int64        // when polling for the outcome ends, in Unix milliseconds; 0 if not watched
-	mayBePrepared bool
-	committed     bool  // a one-phase commit succeeded
-	commitErr     error // the error from a one-phase commit
-	rolledBack    bool  // the database confirmed the rollback of the unprepared branch
+	mayBePrepared bool         // a prepare was sent, and may have succeeded even if it returned an error
+	committed     bool         // a one-phase commit succeeded
+	commitErr     error        // the error from a one-phase commit
+	rolledBack    bool         // the database confirmed the rollback of the unprepared branch
 }
 
 // callState is the part of a branch's state that is reset whenever a held branch passes to the next request.
@@ -84,9 +85,12 @@ type callState struct {
 	// Watched means that the service will poll this branch for the outcome, in order to run callbacks. The branch is
 	// then prepared even if it only read.
 	Watched bool
+
 	// Lost is the reason why the branch has become unusable, such as a broken connection, or nil. It fails the request
 	// only if the request tries to prepare.
-	Lost   *wire.Failure
+	Lost *wire.Failure
+
+	// Writes tracks whether the current request has written in the branch.
 	Writes Writes
 }
 
@@ -146,18 +150,20 @@ func (b *Branch) Fail(f *wire.Failure) error {
 	return b.scope.Failures.Fail(f)
 }
 
-// LoseAfter marks the branch as lost, meaning unusable, and returns the failure. It does nothing if err is nil. Use it
+// LoseAfter marks the branch as lost, meaning unusable, if err is not nil, and returns the resulting failure. Use it
 // for errors that leave the savepoints and settings in an unknown state, such as an error from the library's own SQL.
 func (b *Branch) LoseAfter(err error) error {
 	if err == nil {
 		return nil
 	}
 	switch {
-	case b.Lost != nil:
+	case b.Lost != nil: // keep the first reason
 	case hasState(err, stateSettingChanged), hasState(err, stateSessionState):
+		// A stored routine found a session change that the library cannot support. Fail the run immediately.
 		b.Lost = b.FailureOf(err)
 		_ = b.Fail(b.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):
+		// The work of earlier calls was lost with the connection. This counts as a conflict, so the caller retries.
 		b.Lost = LostConnection(Final(err))
 	default:
 		b.Lost = wire.RollbackOnly("the branch was lost with its connection or its transaction", Final(err))

@@ -77,7 +77,8 @@ type SettingRoutines interface {
 	// EndSharedReads is used instead of Restore after several queries ran in one savepoint. It fails if any of them
 	// changed a setting.
 	EndSharedReads() string
-	// Suspend is like Restore, but also returns the transaction's values, encoded in hexadecimal.
+	// Suspend is used when an open local transaction must let another one use the connection. It is like Restore, but
+	// also returns the transaction's values, encoded in hexadecimal.
 	Suspend() string
 	// Resume reapplies the values returned by Suspend.
 	Resume(values string) string
@@ -113,14 +114,16 @@ type protocol interface {
 	rollback(ctx context.Context) error
 	// settle commits or rolls back a prepared branch.
 	settle(ctx context.Context, commit bool) error
-	// outcome returns "prepared", "committed", "absent", "expired" or "unknown".
+	// outcome looks up what became of a prepared branch. It returns "prepared", "committed", "absent" (rolled back),
+	// "expired" (too late to tell, since the marker may have been deleted) or "unknown" (ask again).
 	outcome(ctx context.Context, conn Conn) (string, error)
 	// protectedReads returns the database's participant names, joined by "+", if the given isolation level prevents
 	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. See reads.go
 	// for how the result is used.
 	protectedReads(ctx context.Context, level string) (string, error)
 
-	// See the Branch methods of the same names.
+	// These methods implement Branch.RestoreVariables, which resets user variables between calls, and Branch.BeforeRead
+	// and Branch.HasWritten, which detect writes that the SQL does not show.
 	restoreVariables() []string
 	beforeRead(ctx context.Context, tx *Writes) error
 	hasWritten(ctx context.Context, tx *Writes) (bool, error)

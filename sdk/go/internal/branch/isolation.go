@@ -43,9 +43,12 @@ func LevelName(level sql.IsolationLevel) string {
 	return strings.ToUpper(level.String())
 }
 
-// chooseIsolation sets a new branch's level. See Options for the parameters.
+// chooseIsolation sets a new branch's level. declared is the level configured for the route or transaction function,
+// and asked is the level passed to the first BeginTx. If both are empty, the session's default applies.
 func (b *Branch) chooseIsolation(declared, asked string) {
 	b.isolation = Strictest(asked, declared)
+
+	// Without a declared level, the first BeginTx may have chosen less than the default; see RequireDefaultIsolation.
 	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
@@ -74,6 +77,7 @@ func (b *Branch) PreventsLostUpdates() (bool, error) {
 	case b.isolation == "READ UNCOMMITTED", b.isolation == "READ COMMITTED":
 		return false, nil
 	case b.isolation == "REPEATABLE READ" && b.Dialect.selectSnapshotIsolation != "":
+		// At this level, MySQL allows lost updates, and MariaDB prevents them only with innodb_snapshot_isolation.
 		value, err := b.Ask(b.Dialect.selectSnapshotIsolation)
 		return value == "ON", b.LoseAfter(err)
 	}
@@ -86,7 +90,7 @@ func (b *Branch) RequireIsolation(level string) error {
 		return nil
 	}
 
-	if _, err := b.Isolation(); b.isolation == "" {
+	if _, err := b.Isolation(); b.isolation == "" { // the query failed, or a mock in test mode has no level
 		return err
 	}
 	if Strictest(level, b.isolation) != b.isolation {
@@ -101,6 +105,9 @@ func (b *Branch) RequireIsolation(level string) error {
 
 // RequireDefaultIsolation fails the run if the branch is weaker than the session's default level, which is what a
 // transaction that specifies no level expects.
+//
+// For example, the default is REPEATABLE READ, and the request's first transaction asks for READ COMMITTED, which fixes
+// the branch's level. A second transaction without options would silently get READ COMMITTED too.
 func (b *Branch) RequireDefaultIsolation() error {
 	if !b.maybeLowered {
 		return nil

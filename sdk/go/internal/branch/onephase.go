@@ -17,12 +17,14 @@ func (o OnePhaseOutcome) MayHaveCommitted() bool { return o.Committed || o.Unkno
 
 // CommitOnePhase commits a run's only branch directly, instead of preparing it. After an error, call Rollback and then
 // OnePhaseOutcome, because the branch may have committed anyway.
+//
+// closing contains cleanup statements to execute before the commit.
 func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
 	needed, err := b.protocol.needsPrepare(ctx)
 	if err != nil {
 		return b.explain(err, "commit")
 	}
-	if !needed {
+	if !needed { // the branch only read
 		return b.endRead(ctx, closing)
 	}
 
@@ -45,8 +47,12 @@ func (b *Branch) OnePhaseOutcome() OnePhaseOutcome {
 		return OnePhaseOutcome{Committed: b.committed}
 	}
 
-	// An error alone does not prove a rollback. A crashing server can send any SQLSTATE, and MariaDB can interrupt a
-	// compound statement after its commit.
+	// An error alone does not prove a rollback: a crashing server can send any SQLSTATE, and MariaDB can report an
+	// interruption after the commit has taken effect. The rollback is certain in only two cases:
+	//
+	//   - The error is not of a kind that can follow a commit, and our ROLLBACK then succeeded on the same connection,
+	//     which shows that the server was not crashing.
+	//   - MariaDB or MySQL returned an error number that explicitly means "rolled back".
 	state, number := codes(b.commitErr)
 	if confirmed := b.rolledBack && !canFollowCommit(state, number); confirmed || reportsRollback(number) {
 		return OnePhaseOutcome{}

@@ -28,24 +28,28 @@ type Conn interface {
 
 // Pool describes a wrapped pool.
 type Pool struct {
-	Key         any // the application's pool
+	Key         any // the application's pool, used only to recognize two wrappers of it
 	Connect     func(context.Context) (Conn, error)
 	Size        func() int                   // returns the maximum number of connections, or 0 if unlimited
 	Open        func() int                   // returns the number of open connections
 	Lenient     bool                         // whether to allow statements without a request's context
-	TenantFrom  func(context.Context) string // may be nil
-	Participant string
-	KnownDriver bool // whether the driver is known to expose SQLSTATEs
+	TenantFrom  func(context.Context) string // returns the tenant that a context selects; may be nil
+	Participant string                       // the name given with WithParticipant, or empty
+	KnownDriver bool                         // whether the driver is known to expose SQLSTATEs
 
 	// Facts about the database, cached by earlier branches. The pointers are nil until then.
 	version  atomic.Pointer[string]
 	database atomic.Pointer[string]
 	name     atomic.Pointer[string] // the participant name
 
-	listsSettings atomic.Bool // whether the concordat.setting table lists settings to track
-	receipts      lastReceipts
+	// listsSettings is set once the database has reported that its stored functions change settings, which an
+	// administrator lists in the concordat.setting table. Branches must then save and restore those settings.
+	listsSettings atomic.Bool
 
-	places sync.Map // see Places
+	// receipts caches each connection's latest receipt, which lets the next prepare skip a round trip.
+	receipts lastReceipts
+
+	places sync.Map // maps a limit to its semaphore; see Places
 }
 
 // ParticipantName returns the name of the pool's participant, or "" while that is unknown.
@@ -76,6 +80,7 @@ func (p *Pool) Places(limit int) chan struct{} {
 	return semaphore.(chan struct{})
 }
 
+// first returns the first value from the result of Conn.Query, or "" if there are no rows.
 func first(values []string, err error) (string, error) {
 	if err != nil || len(values) == 0 {
 		return "", err

@@ -43,6 +43,7 @@ var postgresDialect = Dialect{
 	selectParticipant:      "SELECT concordat.participant_name()",
 }
 
+// postgresSettings implements SettingRoutines, which stop a SET LOCAL from outliving its local transaction.
 type postgresSettings struct{}
 
 func (postgresSettings) Save(local, session []string) string {
@@ -62,6 +63,7 @@ func (postgresSettings) EndSharedReads() string { return "CALL concordat.end_sha
 func (postgresSettings) Suspend() string        { return "SELECT concordat.suspend_settings()" }
 func (postgresSettings) EndCall() string        { return "CALL concordat.end_call()" }
 
+// postgresLocks implements LockRoutines, which make the application's advisory locks last until the global commit.
 type postgresLocks struct{}
 
 func (postgresLocks) Keep() string { return "SELECT concordat.keep_locks($1)" }
@@ -73,6 +75,7 @@ func (postgresLocks) Transfer(kept string) string {
 // postgresProtocol implements a branch as a PostgreSQL prepared transaction.
 type postgresProtocol struct{ b *Branch }
 
+// begin starts the transaction, calls begin_branch and executes the given statements, all in one round trip.
 func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	b := p.b
 	b.TracksSettings = b.Pool.listsSettings.Load()
@@ -81,30 +84,35 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	if b.isolation != "" {
 		statements[0] += " ISOLATION LEVEL " + b.isolation
 	}
-	if b.TracksSettings {
+	if b.TracksSettings { // stored functions may change settings, so record the original values
 		statements = append(statements, "CALL concordat.remember_settings()")
 	}
 	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d)", b.beginArguments(), lockKey(b.scope.Run)))
 	return b.Exec(ctx, append(statements, then...)...)
 }
 
-// lockKey returns the key of a run's advisory lock. It computes the same value as the lock_key routine.
+// lockKey returns the key of the advisory lock through which begin_branch detects a second branch of the same run. It
+// computes the same value as the lock_key routine.
 func lockKey(run string) int64 {
 	hash := sha256.Sum256([]byte(run))
 	return int64(binary.BigEndian.Uint64(hash[:]))
 }
 
+// needsPrepare reports whether the branch has anything to prepare and, if so, sets its receipt.
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	b := p.b
 
 	// If the branch certainly needs a prepare, skip name_branch and build the receipt from the previous receipt on this
 	// connection. This saves a round trip, and is safe because mark_branch rejects a stale receipt.
+	//
+	// A receipt has the form PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE. Only PARTICIPANT and OWNER come from the server.
 	physical := b.Conn.Physical()
 	if last, ok := b.Pool.receipts.get(physical); ok && (b.RanDML || b.scope.Serializable) {
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
 		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.scope.Run, owner, wire.Millis(b.scope.Remaining()), rand.Uint64()>>16))
 	}
 
+	// Otherwise ask the database. name_branch returns NULL if the branch can end without a prepare.
 	mayLock := b.SentWrite || b.SentSessionLock
 	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t)", b.isPreparedEvenIfOnlyRead(), mayLock)))
 	if text == "" {
@@ -117,10 +125,13 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	return true, nil
 }
 
+// prepare writes the marker and prepares the transaction. If a service will poll for the outcome, watchedUntil tells
+// the database how long to keep the marker.
 func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
 	b := p.b
 	statements := []string{fmt.Sprintf("CALL concordat.mark_branch('%s', %d)", b.receipt, b.watchedUntil), "PREPARE TRANSACTION '" + b.receipt.Branch() + "'"}
 
+	// PREPARE TRANSACTION ends the session's transaction, so the validation runs in a short transaction of its own.
 	if b.scope.Serializable {
 		validate := fmt.Sprintf("CALL concordat.validate_branch('%s', %s)", b.receipt.Branch(), wire.Millis(min(b.scope.LockTimeout, b.scope.Remaining())))
 		statements = append(statements, "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE", validate, "ROLLBACK")
@@ -188,8 +199,12 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 
 func (p postgresProtocol) restoreVariables() []string { return nil }
 
+// beforeRead does nothing, because PostgreSQL can tell whether a savepoint has written without a baseline.
 func (p postgresProtocol) beforeRead(context.Context, *Writes) error { return nil }
 
+// hasWritten asks whether the local transaction tx has written, or the whole request if tx is nil. The routine
+// identifies the savepoint to inspect by its nesting depth. Each call in a hold adds one level, and the local
+// transaction adds one more.
 func (p postgresProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, error) {
 	depth := p.b.Depth
 	if tx != nil {

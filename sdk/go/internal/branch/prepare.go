@@ -20,9 +20,11 @@ func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 		return b.endRead(ctx, closing)
 	}
 
+	// If the service will poll this branch for the outcome, the database must keep the marker until the polling ends.
 	if b.Watched {
 		b.watchedUntil = time.Now().Add(b.scope.Remaining() + markerLife).UnixMilli()
 	}
+
 	b.mayBePrepared = true
 	if err := b.protocol.prepare(ctx, closing); err != nil {
 		return b.explain(err, "prepare")
@@ -50,6 +52,8 @@ func (b *Branch) endRead(ctx context.Context, closing []string) error {
 	b.state = done
 	defer b.Release()
 
+	// The database no longer protects this branch's reads against lost updates. Record them, so that a later call
+	// cannot write to the same database (see reads.go).
 	if err := b.reportReads(ctx); err != nil {
 		b.discard = true
 		return b.explain(err, "prepare")

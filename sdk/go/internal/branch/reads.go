@@ -22,7 +22,7 @@ type ProtectedReads struct {
 	// WriteMayFollow reports whether the request's caller can still base a write on what the request has read.
 	WriteMayFollow func() bool
 
-	unknown atomic.Bool
+	unknown atomic.Bool // the list may be incomplete; see MarkUnknown
 
 	mu           sync.Mutex
 	participants []string
@@ -53,6 +53,9 @@ func (r *ProtectedReads) Failure() *wire.Failure {
 	return wire.HoldLost("a call has failed, and a service behind it has not reported what it had read", nil)
 }
 
+// mustReportReads reports whether the branch's reads may need protection. They do not if the isolation level allows
+// lost updates anyway, if the application accepted that risk by declaring the branch independent, or if the run will
+// not write again.
 func (b *Branch) mustReportReads() bool {
 	weakLevel := b.isolation == "READ COMMITTED" || b.isolation == "READ UNCOMMITTED"
 	return !weakLevel && !b.independent && b.scope.Reads.WriteMayFollow()
@@ -64,6 +67,7 @@ func (b *Branch) reportReads(ctx context.Context) error {
 		return nil
 	}
 
+	// Let the database decide, because the answer depends on its configuration. NULL means the session's default.
 	level := "NULL"
 	if b.isolation != "" {
 		level = "'" + strings.ToLower(b.isolation) + "'"
@@ -78,7 +82,7 @@ func (b *Branch) reportReads(ctx context.Context) error {
 
 // reportReadsAfterRelease is like reportReads, for a failed request whose branch has released or lost its connection.
 func (b *Branch) reportReadsAfterRelease(ctx context.Context) error {
-	if !b.Queried || !b.mustReportReads() {
+	if !b.Queried || !b.mustReportReads() { // Queried is false if the branch ran only DML
 		return nil
 	}
 	if err := b.reconnect(ctx); err != nil {
@@ -87,6 +91,6 @@ func (b *Branch) reportReadsAfterRelease(ctx context.Context) error {
 	defer b.Release()
 
 	err := b.reportReads(ctx)
-	b.discard = err != nil
+	b.discard = err != nil // do not reuse a connection that has failed
 	return err
 }

@@ -7,9 +7,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A Scope is a branch's view of the request that uses it: the run's name and limits, and where to record failures and
-// the reads that a later write could turn into a lost update (see reads.go). Its fields do not change once application
-// code is running.
+// A Scope is what a branch knows about the request that uses it. It lets this package work without importing package
+// request. Its fields do not change once application code is running.
 type Scope struct {
 	Ctx              context.Context // cancelled when the request ends
 	Run              string          // the transaction id and run id, as ID:RUN
@@ -19,9 +18,15 @@ type Scope struct {
 	InCaller         bool                 // the request is the caller's function, not a service's handler
 	Serializable     bool                 // the run is serializable, so even read-only branches are prepared (L17)
 
+	// Failures records the errors that prevent the run from committing.
 	Failures *wire.Failures
-	Reads    *ProtectedReads
+
+	// Reads records the databases that were read by branches that have ended, so that a later write to one of them
+	// cannot cause a lost update; see reads.go.
+	Reads *ProtectedReads
 }
 
-// ConnectionTimeout returns how long to wait for a busy connection, either in the pool or shared within a branch.
+// ConnectionTimeout returns how long to wait for a free connection in the pool, or for another local transaction to
+// finish with the branch's connection. Such waits can deadlock like lock waits, so the lock timeout applies, with a
+// minimum of one second.
 func (s *Scope) ConnectionTimeout() time.Duration { return max(s.LockTimeout, time.Second) }

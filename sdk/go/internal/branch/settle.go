@@ -19,12 +19,14 @@ func (b *Branch) Rollback(ctx context.Context) {
 	}
 	b.state = done
 
-	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil
+	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil // protocol is nil if Begin failed early
 	if b.begun && !failed {
 		b.rolledBack = true
 		b.learnParticipant(ctx)
-		// The caller may base a write on what a failed request read, for example after a 404, so report the reads (see
-		// reads.go). A request that sent only writes reports nothing, and can safely be repeated.
+
+		// The caller may base a write on what a failed request read, for example after a 404. The rollback has ended
+		// the protection against lost updates, so tell the caller which database was read (see reads.go). A request
+		// that sent only DML has no reads to report, and can safely be repeated.
 		if b.Queried {
 			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
@@ -45,7 +47,9 @@ func (b *Branch) Rollback(ctx context.Context) {
 	}
 }
 
-// learnParticipant looks up the participant's name if it is needed to report a failure in this database.
+// learnParticipant looks up the participant's name if the request failed in this database and the name is not known
+// yet. In PostgreSQL, a pool normally learns the name from its first receipt, and an aborted transaction accepts no
+// queries, so the lookup has to wait until after the rollback.
 func (b *Branch) learnParticipant(ctx context.Context) {
 	if f := b.scope.Failures.Failure(); f == nil || f.Pool != b.Pool || f.Participant() != "" || b.Dialect.selectParticipant == "" {
 		return
@@ -78,9 +82,12 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 }
 
 // Withdraw rolls back a service's prepared branch when its handler turns out to have failed.
+//
+// This needs no decision from the cluster, because the receipt was never sent.
 func (b *Branch) Withdraw(ctx context.Context) error {
 	err := b.Settle(ctx, false)
-	// If the isolation level is unknown, report the reads anyway, to rule out a lost update.
+
+	// Report the reads, as Rollback does. If the database cannot say whether they need protection, assume that they do.
 	if b.reportReadsAfterRelease(ctx) != nil {
 		b.scope.Reads.Add([]string{b.receipt.Participant})
 	}

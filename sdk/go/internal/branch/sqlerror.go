@@ -18,13 +18,13 @@ import (
 
 // The SQLSTATEs of Concordat's routines, and of PostgreSQL.
 const (
-	stateProbe          = "YC000"
-	stateSecondCall     = "YC001"
-	stateNotReady       = "YC002"
-	stateBranchEnded    = "YC003"
-	stateSessionState   = "YC004"
-	stateSettingChanged = "YC005"
-	stateListsSettings  = "YC006"
+	stateProbe          = "YC000" // raised on purpose, to test the driver
+	stateSecondCall     = "YC001" // the run already has a branch in this database
+	stateNotReady       = "YC002" // the database cannot take part at the moment
+	stateBranchEnded    = "YC003" // the application has ended the branch's transaction itself
+	stateSessionState   = "YC004" // an unsupported session lock or temporary table
+	stateSettingChanged = "YC005" // a setting changed without the SQL showing it
+	stateListsSettings  = "YC006" // the branch must begin again, with tracking of settings turned on
 
 	stateNotSupported         = "0A000"
 	stateReadOnly             = "25006"
@@ -111,7 +111,7 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")
 		participant, _, _ := strings.Cut(rest, ":")
 		advice := b.scope.SecondCallAdvice
-		if b.scope.InCaller {
+		if b.scope.InCaller { // a hold cannot help if the caller itself shares a database with a service
 			advice = wire.AdviceSameDatabase
 		}
 		return wire.SecondCall(participant, "already has work of this transaction, which this call could not see", advice)
@@ -136,10 +136,14 @@ func (b *Branch) explain(err error, step string) error {
 	state, number := codes(err)
 	err = Final(err)
 	f = b.FailureOf(err)
+
+	// A standby rejects SERIALIZABLE at the begin, and a read-only session rejects the marker at the prepare.
 	if isReadOnly := step == "begin" && state == stateNotSupported || step == "prepare" && state == stateReadOnly; isReadOnly && b.scope.Serializable {
 		f = wire.RollbackOnly("a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; "+
 			"use a pool of the primary that may write", nil) // omit PostgreSQL's hint, which recommends a weaker level
 	}
+
+	// Note an outage, so that the console does not attribute the rollback to the application.
 	if cannotBegin := step == "begin" && f == nil && b.scope.Ctx.Err() == nil; cannotBegin || state == stateNotReady {
 		b.scope.Failures.MarkUnavailable()
 	}

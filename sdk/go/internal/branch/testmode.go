@@ -16,6 +16,7 @@ func testDialect(postgres bool) *Dialect {
 		d = postgresDialect
 	}
 
+	// Turn off every feature that needs a stored routine or depends on the behavior of a particular server.
 	d.Settings = nil
 	d.Locks = nil
 	d.SelectHasEverWritten = ""
@@ -48,7 +49,9 @@ func (p *testProtocol) rollback(context.Context) error {
 	return p.end(false)
 }
 
-func (p *testProtocol) needsPrepare(context.Context) (bool, error)        { return true, nil }
+// needsPrepare always returns true, and prepare does nothing. Together they keep the transaction open until settle.
+func (p *testProtocol) needsPrepare(context.Context) (bool, error) { return true, nil }
+
 func (p *testProtocol) prepare(context.Context, []string) error           { return nil }
 func (p *testProtocol) endRead(context.Context, []string) error           { return p.end(true) }
 func (p *testProtocol) settle(_ context.Context, commit bool) error       { return p.end(commit) }
@@ -56,6 +59,7 @@ func (p *testProtocol) restoreVariables() []string                        { retu
 func (p *testProtocol) beforeRead(context.Context, *Writes) error         { return nil }
 func (p *testProtocol) hasWritten(context.Context, *Writes) (bool, error) { return false, nil }
 
+// commitOnePhase, outcome and protectedReads are never needed in test mode.
 func (p *testProtocol) commitOnePhase(context.Context, []string) error { return errors.ErrUnsupported }
 
 func (p *testProtocol) outcome(context.Context, Conn) (string, error) {

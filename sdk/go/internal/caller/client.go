@@ -23,7 +23,7 @@ type Client struct {
 	test     *testCluster    // nil except in test mode
 	keys     wire.Keys
 	tracer   wire.Tracer
-	suspects suspects
+	suspects suspects // the transaction names that recently hit a lock timeout; see locktimeout.go
 	warned   sync.Map // the transaction names already warned about too many subtransactions
 }
 
@@ -35,7 +35,7 @@ func NewClient(at *cluster.Client, keys wire.Keys, tracer wire.Tracer) *Client {
 // Options configure one transaction. See the corresponding With functions in package concordat.
 type Options struct {
 	ID         string // the id passed to WithID, or else the id generated for the current run
-	ChosenID   bool
+	ChosenID   bool   // whether the application chose the id with WithID
 	Timeout    time.Duration
 	MaxRetries int
 	Name       string
@@ -44,7 +44,8 @@ type Options struct {
 	OnePhase   bool
 }
 
-// Transaction runs f until it commits, or joins the run of ctx.
+// Transaction runs f as a transaction, and retries it after conflicts. If ctx already belongs to a run, f becomes part
+// of that run instead.
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options Options) (cluster.Result, error) {
 	t := &transaction{Client: c, Options: options}
 	if err := branch.CheckIsolation(t.Isolation); err != nil {

@@ -16,16 +16,18 @@ import (
 // rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not roll
 // back its own branches until the cluster confirms an abort.
 
-// abandon rolls back a run whose Submit was never sent.
+// abandon rolls back a run whose Submit was never sent. Here and below, st is the cluster's status from just before the
+// run began.
 func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *request.Request) {
 	r.Close()
-	_ = r.Settle(false)
-	if r.Effects.Summary().Exposed {
+	_ = r.Settle(false)              // false means roll back
+	if r.Effects.Summary().Exposed { // the run made a call or sent a prepare, so other branches may exist
 		t.release(ctx, st, r)
 	}
 }
 
-// release asks the cluster to abandon the run, and returns the outcome if it is certain.
+// release asks the cluster to abandon the run. It returns "ABORT", "COMMIT" if an earlier Submit has already committed
+// the run, or "" if the outcome is uncertain.
 func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request) string {
 	sum := r.Effects.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
@@ -36,7 +38,8 @@ func (t *transaction) release(ctx context.Context, st *cluster.Status, r *reques
 	return t.cluster.Release(ctx, st, t.ID, &body)
 }
 
-// commit submits a prepared run and acts on the response. See "Ending a run" in docs/design/libraries/caller.md.
+// commit submits a prepared run and acts on the response. retry is true if the run did not commit and a new run may
+// succeed. See "Ending a run" in docs/design/libraries/caller.md.
 func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request.Request) (_ cluster.Result, retry bool, _ error) {
 	sum := r.Effects.Summary()
 	if sum.OnePhase.MayHaveCommitted() {
@@ -51,7 +54,9 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	}
 
 	body := t.submission(st, r)
-	// If the Submit has to be resent, r.Close first returns the connections to their pools.
+
+	// A Submit that has to be resent may be waiting for a failover. In that case, r.Close is called first, so that the
+	// run does not occupy its connections in the meantime.
 	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close)
 	result := cluster.Result{ID: t.ID}
 
@@ -71,7 +76,9 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		return result, false, err.AsError(t.ID, nil)
 	}
 
-	// A proxy may have repeated the Submit, and that copy may commit. Roll back only if a Release confirms the abort.
+	// The Submit was sent, but returned an error. Even an explicit rejection does not prove that the run cannot commit,
+	// because a proxy may have sent a second copy. Ask for the outcome with a Release, and roll back only if it
+	// confirms the abort. A Submit without a run consists only of payloads, and has nothing to release.
 	aborted := false
 	if body.Run != "" {
 		switch t.release(ctx, st, r) {
@@ -87,6 +94,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		r.Effects.TakeCallbacks() // discard the callbacks, since a copy of the Submit could still commit
 	}
 
+	// If any transmission of the Submit went unanswered, it may still take effect. Otherwise, the cluster's error says
+	// whether a new run is worth trying.
 	if !aborted && submit.Unanswered {
 		return result, false, err.AsError(t.ID, wire.ErrUnknownOutcome)
 	}
@@ -94,6 +103,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		return result, false, err.AsError(t.ID, nil)
 	}
 
+	// The rejection may be due to an outdated status, so fetch a new one for the next run.
 	t.cluster.Refresh(st)
 	if t.ChosenID && !t.submitted {
 		// Another caller may have committed this id. Check now, because there may be no retry that would notice.
@@ -124,8 +134,9 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	sum := r.Effects.Summary()
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
 
-	// Name the run if it may have prepared branches. Also name it if the application chose the id, because the cluster
-	// could not otherwise tell this Submit from another with the same id and payloads.
+	// Include the run's id if the run may have prepared branches (Exposed). Also include it if Client.Transaction was
+	// given an id with WithID, because the cluster could not otherwise tell this Submit from another caller's Submit
+	// with the same id and payloads.
 	if sum.Exposed || t.ChosenID && !t.submitted {
 		body.Run = r.Run
 		body.Held = t.Hold
@@ -141,7 +152,7 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 // application can read its writes. resp is nil if the outcome came from a Release.
 func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *request.Request, body *cluster.Submission, resp *cluster.Response) (cluster.Result, error) {
 	ownCommitted := r.Settle(true) == nil
-	othersAwaited := resp != nil
+	othersAwaited := resp != nil // a successful Submit has already waited for the other branches
 
 	if !othersAwaited {
 		resp = &cluster.Response{Outcome: "COMMIT", Pending: wire.Participants(body.Receipts)}
@@ -150,7 +161,8 @@ func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *reque
 		}
 	}
 	if !ownCommitted {
-		// Leave our branches to the agents. The cluster waits for them only if they are not listed as the caller's own.
+		// We could not commit our own branches, so the agents will. A Submit does not wait for the branches in
+		// OwnReceipts, so move them to Receipts before repeating it.
 		resp.Pending = append(resp.Pending, wire.Participants(body.OwnReceipts)...)
 		body.Receipts = slices.Concat(body.Receipts, body.OwnReceipts)
 		body.OwnReceipts = nil

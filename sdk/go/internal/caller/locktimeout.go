@@ -15,7 +15,7 @@ const deadlockMemory = 10 * time.Second
 // suspects tracks the names of transactions that are suspected of deadlocking across databases.
 type suspects struct {
 	mu    sync.Mutex
-	since map[string]time.Time
+	since map[string]time.Time // the time of each name's latest suspicious lock timeout
 }
 
 func (s *suspects) add(name string) {
@@ -45,12 +45,14 @@ func (s *suspects) contains(name string) bool {
 // recently timed out. Random jitter lets one side of a deadlock survive.
 func (t *transaction) lockTimeout(timeout time.Duration) (_ time.Duration, suspicious bool) {
 	switch {
-	case !t.mayRetry():
+	case !t.mayRetry(): // a timeout would be final, so wait as long as is reasonable
 		return between(timeout/4, timeout/2), false
-	case t.suspects.contains(t.Name): // give up early, but let older transactions win
+	case t.suspects.contains(t.Name): // a deadlock is likely, so give up early
+		// The wait grows by 3 ms for each second of the transaction's age, so that older transactions tend to win.
 		wait := 10*time.Millisecond + time.Since(t.begun)*3/1000
 		return between(wait/2, wait*3/2), false
 	}
-	// MariaDB rounds anything below a second down to zero.
+
+	// Wait at least a second if the run's timeout allows it, because MariaDB rounds anything shorter down to zero.
 	return min(between(time.Second, 1500*time.Millisecond), timeout/2), true
 }

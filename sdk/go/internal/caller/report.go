@@ -30,6 +30,9 @@ var (
 )
 
 // classify returns the failure code for a run that ended before its Submit. own is the function's error, if any.
+//
+// A failure that the library recorded comes first, then cancellation, timeouts and outages. The application is blamed
+// only if none of these explains the rollback.
 func classify(ctx context.Context, r *request.Request, own error) string {
 	switch f := r.Failures.Overriding(own); {
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():
@@ -48,7 +51,8 @@ func classify(ctx context.Context, r *request.Request, own error) string {
 
 func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Canceled) }
 
-// noteFailure records a run that was rolled back before its Submit.
+// noteFailure records why a run was rolled back before its Submit. Setting unlogged makes reportRollback send the
+// report to the node that st describes, unless a later run reaches the cluster's log.
 func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure string) {
 	t.unlogged = st
 	t.lastFailure = cluster.FailureReport{Failure: failure}
@@ -61,6 +65,8 @@ func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failur
 func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status, err error) {
 	t.unlogged = st
 	t.lastFailure = cluster.FailureReport{Failure: "CLUSTER_ERROR"}
+
+	// Send no report if the cluster may have its own record of the transaction.
 	if mayBeLogged := errors.Is(err, wire.ErrAborted) || errors.Is(err, wire.ErrUnknownOutcome) || errors.Is(err, wire.ErrAlreadyCommitted); mayBeLogged {
 		t.unlogged = nil
 	}
@@ -82,10 +88,12 @@ func (t *transaction) shortName() string {
 	return string(name[max(len(name)-maxReportedName, 0):])
 }
 
+// report returns the summary that accompanies a Submit.
 func (t *transaction) report() *cluster.Report {
 	return &cluster.Report{Name: t.shortName(), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure}
 }
 
+// reportWithCalls returns the summary for a rollback, which also lists the last run's most recent calls.
 func (t *transaction) reportWithCalls() *cluster.Report {
 	report := t.report()
 	calls := t.lastCalls.Calls()
@@ -100,11 +108,11 @@ func (t *transaction) reportWithCalls() *cluster.Report {
 // reportRollback reports a rollback that the cluster has no other record of.
 func (t *transaction) reportRollback(ctx context.Context) {
 	st := t.unlogged
-	if st == nil || t.submitted {
+	if st == nil || t.submitted { // a transaction from Client.Submit has no function to report on
 		return
 	}
 
-	if canceled(ctx) {
+	if canceled(ctx) { // the application wants to stop, so do not make it wait
 		go t.cluster.Report(ctx, st, t.ID, t.reportWithCalls())
 	} else {
 		t.cluster.Report(ctx, st, t.ID, t.reportWithCalls()) // wait, because the process may be about to exit

@@ -23,8 +23,8 @@ const maxRepeatedCall = 3
 
 // repeat runs f until a run commits, fails permanently, or exhausts the retry limit or deadline.
 func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (cluster.Result, error) {
-	var cause *wire.Error // the error of the last run that was not cut short by the deadline
-	var causeReport cluster.FailureReport
+	var cause *wire.Error                 // the error of the last run that was not cut short by the deadline
+	var causeReport cluster.FailureReport // the same failure, as it is reported to the console
 
 	for ; ; t.retries++ {
 		result, retry, err := t.run(ctx, f)
@@ -51,7 +51,9 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 		}
 	}
 
-	cause.ID = t.ID // match the report, which uses the last run's id
+	// Time ran out while retrying. Return the last conflict together with the context's error, and use the last run's
+	// id, under which the console lists the transaction.
+	cause.ID = t.ID
 	return cluster.Result{ID: t.ID}, cause.Because(cmp.Or(ctx.Err(), context.DeadlineExceeded))
 }
 
@@ -74,6 +76,7 @@ func (t *transaction) backoff() time.Duration {
 	return between(0, 250*time.Millisecond<<min(t.retries, 3))
 }
 
+// between returns a random duration from least up to most.
 func between(least, most time.Duration) time.Duration { return least + rand.N(max(most-least, 1)) }
 
 // over reports whether ctx is done or past its deadline, even if its timer has not fired yet.
@@ -82,7 +85,8 @@ func over(ctx context.Context) bool {
 	return ctx.Err() != nil || !time.Now().Before(deadline)
 }
 
-// interrupted reports whether err may be merely a consequence of the context ending.
+// interrupted reports whether err may be merely a consequence of the context ending. The errors listed here say
+// something about what has committed, so they must never be replaced with an earlier conflict.
 func interrupted(err error) bool {
 	return !slices.ContainsFunc([]error{wire.ErrUnknownOutcome, wire.ErrAlreadyCommitted, wire.ErrAborted, wire.ErrMissingReceipt}, func(kind error) bool { return errors.Is(err, kind) })
 }

@@ -28,6 +28,8 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		return cluster.Result{ID: t.ID}, false, notReady
 	}
 
+	// Each run normally gets a new id. An id from WithID is an idempotency key, so check that it is unused before
+	// running f. Client.Submit needs no check, because repeating it simply returns the original outcome.
 	if !t.ChosenID {
 		t.ID = st.IDPrefix + wire.Random(20)
 	} else if !t.submitted {
@@ -42,16 +44,21 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	lockTimeout, suspicious := t.lockTimeout(timeout)
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
 	run.Serializable = t.isSerializable()
+
 	// WithID rules out a one-phase commit, because only the cluster's log can detect a repeated id.
 	onePhase := t.OnePhase && !t.ChosenID
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 	t.lastCalls = &r.Calls.Log
 
+	// The function literal runs only if f or the prepare fails. own is the error that f returned, if any.
 	retry, err := t.work(ctx, r, f, func(own error) {
+		// Reaching the default lock timeout suggests a deadlock across databases. Make transactions with this name give
+		// up sooner for a while; see locktimeout.go.
 		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
 			t.suspects.add(t.Name)
 		}
+
 		failure := classify(ctx, r, own) // classify first, since the run could time out during the rollback
 		t.abandon(ctx, st, r)
 		t.noteFailure(st, r, failure)
@@ -71,11 +78,12 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	}
 
 	t.committed = true
-	t.unlogged = nil
+	t.unlogged = nil // there is no rollback to report, even if an earlier run failed
 	runCallbacks(r, true)
 	return result, false, nil
 }
 
+// runCallbacks runs the request's AfterCommit or AfterRollback callbacks.
 func runCallbacks(r *request.Request, committed bool) {
 	defer request.LogPanic(r.ID) // the application would mistake a panic for a rollback
 
@@ -102,12 +110,14 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		}
 	}()
 
+	// Associate this goroutine with the run, to catch statements and calls in f that use the wrong context.
 	release := r.ClaimGoroutine()
 	defer release()
 
 	own = f(r.Context())
 	t.warnOfSubtransactions(r)
 	if own == nil {
+		// A one-phase commit may have taken effect despite an error, so it must not be treated as a rollback.
 		if err = r.Prepare(); err == nil || r.Effects.Summary().OnePhase.MayHaveCommitted() {
 			prepared = true
 			return false, nil
@@ -117,6 +127,8 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 	// The run's failure takes precedence, because the function's error is probably just a symptom of it.
 	if failure := r.Failures.Overriding(own); failure != nil {
 		retry = failure.Kind == wire.ErrConflict
+
+		// Using one database twice is normally a permanent error, but a retry helps if a proxy duplicated the call.
 		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r) {
 			t.repeatedCalls = t.repeatedCalls + 1
 			retry = true
@@ -124,7 +136,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		return retry, (&wire.Error{ID: t.ID, Participant: failure.Participant(), Message: failure.Message, Kind: failure.Kind}).Because(failure.Cause).Because(own)
 	}
 
-	if r.Remaining() <= 0 && !over(ctx) {
+	if r.Remaining() <= 0 && !over(ctx) { // the run timed out, rather than the application's context
 		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.Timeout, defaultTimeout))
 		return false, (&wire.Error{ID: t.ID, Message: message}).Because(context.DeadlineExceeded).Because(own)
 	}

@@ -40,6 +40,9 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 	if !t.ChosenID {
 		t.ID = "test-" + wire.Random(20)
 	}
+
+	// Treat a repeated id as the cluster would: Client.Submit returns the original result, and Client.Transaction
+	// fails.
 	result, _ := t.test.get(t.ID)
 	switch {
 	case result.Committed && t.submitted:
@@ -60,10 +63,13 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 	if retry, err := t.work(ctx, r, f, func(error) { rollback() }); err != nil {
 		return result, retry, err
 	}
+
+	// With ForceRetry, discard the first successful run, so that the test exposes side effects that a retry repeats.
 	if t.test.forceRetry && t.retries == 0 && t.mayRetry() {
 		rollback()
 		return result, true, &wire.Error{ID: t.ID, Message: "test mode has forced a retry (ForceRetry)", Kind: wire.ErrConflict}
 	}
+
 	if err := r.Settle(true); err != nil {
 		return result, false, (&wire.Error{ID: t.ID}).Because(err)
 	}

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	defaultTimeout  = 10 * time.Second
-	defaultDeadline = 30 * time.Second
+	defaultTimeout  = 10 * time.Second // the limit for one run
+	defaultDeadline = 30 * time.Second // the limit for all runs together, if the context has no deadline
 )
 
 // transaction is the state of one call to Transaction or Submit, across all its runs.
@@ -25,12 +25,14 @@ type transaction struct {
 
 	begun         time.Time
 	retries       int
-	repeatedCalls int
+	repeatedCalls int // the retries spent on calls that a proxy seems to have sent twice
 
 	committed bool
-	// unlogged is set if the last run rolled back without the cluster logging it, and identifies the node to which the
-	// rollback should be reported. Otherwise it is nil.
-	unlogged    *cluster.Status
+
+	// The cluster never hears of a run that rolls back before asking to commit, so the caller reports it for the
+	// console. unlogged identifies the node to report to. It is nil if the last run needs no report.
+	unlogged *cluster.Status
+
 	lastFailure cluster.FailureReport // why the most recent failed run failed
 	lastCalls   *wire.CallLog         // the calls made by the last run
 }
@@ -38,19 +40,21 @@ type transaction struct {
 // isSerializable reports whether the transaction must be serializable across databases (L17).
 func (t *transaction) isSerializable() bool { return t.Isolation == "SERIALIZABLE" }
 
-// join runs the nested function f as part of the existing request r.
+// join runs the nested function f as part of the existing request r. The work of f cannot be undone separately, so if f
+// fails, the whole run does.
 func (t *transaction) join(ctx context.Context, r *request.Request, f func(context.Context) error) (err error) {
 	if err := r.Err(); err != nil {
 		return err
 	}
 
-	err = errors.New("it panicked")
+	err = errors.New("it panicked") // replaced by any normal return
 	defer func() {
 		if err != nil {
 			_ = r.SetRollbackOnly(wire.NestedFunctionFailed, err)
 		}
 	}()
 
+	// The outer run has already begun, so reject options that it cannot honor.
 	if t.ChosenID && t.ID != r.ID {
 		return &wire.Error{ID: r.ID, Message: "a nested transaction joins the run, so it cannot choose the id " + t.ID + "; remove WithID, or use a context of concordat.Outside if this function may commit alone"}
 	}
@@ -78,6 +82,7 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 		return cluster.Result{}, &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithMaxRetries must not be negative, got %d", t.MaxRetries)}
 	}
 
+	// Leave enough time for at least one full run and its commit request.
 	limit := max(defaultDeadline, t.Timeout+cluster.TryTimeout)
 	if t.test != nil {
 		limit = testTimeout

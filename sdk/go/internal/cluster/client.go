@@ -21,9 +21,9 @@ import (
 
 // These timeouts are variables so that tests can raise them, to stay reliable on a busy machine.
 var (
-	StatusTimeout = time.Second
-	TryTimeout    = 5 * time.Second
-	ReleaseWait   = time.Second
+	StatusTimeout = time.Second     // the limit for asking one node for its Status
+	TryTimeout    = 5 * time.Second // the limit for one try of a request
+	ReleaseWait   = time.Second     // how long a caller waits for the cluster to confirm a rollback
 )
 
 // Config specifies how to reach the cluster. See concordat.Config for the fields.
@@ -38,16 +38,19 @@ type Client struct {
 	nodes     []string
 	token     string
 	transport http.RoundTripper
-	closed    context.Context
+	closed    context.Context // cancelled by Close
 	close     func()
 	tracer    wire.Tracer
-	detector  failureDetector
+	detector  failureDetector // abandons tries that are stuck on a dead node
 
-	mu         sync.Mutex
-	status     *Status       // the cached Status, or nil if the nodes must be queried
-	failed     string        // the node at which a try last failed
-	search     *search       // the leader search in progress, or nil
-	unanswered int           // the number of unanswered Submits being resent
+	mu     sync.Mutex
+	status *Status // the cached Status, or nil if the nodes must be queried
+	failed string  // the node at which a try last failed
+	search *search // the leader search in progress, or nil
+
+	// While a commit request (a Submit) is unanswered, the cluster may be down, so no new runs start. unanswered counts
+	// those requests.
+	unanswered int
 	answered   chan struct{} // closed when unanswered drops to 0
 }
 
@@ -78,9 +81,11 @@ func NewClient(config Config) (*Client, error) {
 		}
 		c.nodes = append(c.nodes, strings.TrimRight(node, "/"))
 	}
+
 	if _, err := config.tls(); err != nil {
 		return nil, fmt.Errorf("concordat: %w", err)
 	}
+
 	c.transport = &http.Transport{
 		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			return config.dial(ctx, network, address, false)

@@ -38,33 +38,42 @@ func (c Config) dial(ctx context.Context, network, address string, secure bool) 
 	return conn, nil
 }
 
+// tls builds the TLS configuration from the files on disk. The trusted CAs come from Config.CA if it is set, otherwise
+// from the credentials, and otherwise from the system.
 func (c Config) tls() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12, VerifyConnection: verifyRole}
 	var authorities []byte
+
 	if c.Credentials != "" {
 		identity, cas, err := readCredentials(c.Credentials)
 		if err != nil {
 			return nil, fmt.Errorf("read the credentials: %w", err)
 		}
-		certificate, err := tls.X509KeyPair(identity, identity)
+		certificate, err := tls.X509KeyPair(identity, identity) // identity contains both the certificate and the key
 		if err != nil {
 			return nil, fmt.Errorf("read the credentials %s: %w", c.Credentials, err)
 		}
+
+		// A token replaces the client certificate, in which case the credentials supply only the CAs.
 		if c.Token == "" {
 			config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &certificate, nil }
 		}
+
+		// In a single PEM file, the CAs follow the client's certificate.
 		if authorities = cas; cas == nil {
 			for _, der := range certificate.Certificate[1:] {
 				authorities = append(authorities, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
 			}
 		}
 	}
+
 	if c.CA != "" {
 		var err error
 		if authorities, err = os.ReadFile(c.CA); err != nil {
 			return nil, fmt.Errorf("read the CAs: %w", err)
 		}
 	}
+
 	if authorities != nil {
 		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(authorities) {
 			return nil, fmt.Errorf("%s has no CA certificate in PEM", cmp.Or(c.CA, c.Credentials))
@@ -73,12 +82,14 @@ func (c Config) tls() (*tls.Config, error) {
 	return config, nil
 }
 
-// readCredentials returns the PEM-encoded certificates and key, and also the CAs if they are in a separate file.
+// readCredentials reads either a single PEM file, or a directory with tls.crt, tls.key and ca.crt. identity contains
+// the certificates and the key. authorities is nil for a single file.
 func readCredentials(path string) (identity, authorities []byte, err error) {
 	if info, err := os.Stat(path); err != nil || !info.IsDir() {
 		identity, err = os.ReadFile(path)
 		return identity, nil, err
 	}
+
 	certificate, err1 := os.ReadFile(filepath.Join(path, "tls.crt"))
 	key, err2 := os.ReadFile(filepath.Join(path, "tls.key"))
 	authorities, err3 := os.ReadFile(filepath.Join(path, "ca.crt"))
@@ -87,6 +98,8 @@ func readCredentials(path string) (identity, authorities []byte, err error) {
 
 // verifyRole rejects certificates whose SPIFFE role is not node. Checking the host name is not enough, because a
 // participant or client on a node's host has a certificate from the same CA.
+//
+// The role is part of a URI in the certificate: spiffe://DOMAIN/ROLE/NAME.
 func verifyRole(state tls.ConnectionState) error {
 	for _, uri := range state.PeerCertificates[0].URIs {
 		if parts := strings.Split(uri.Path, "/"); uri.Scheme == "spiffe" && len(parts) == 3 && parts[1] != "node" {

@@ -79,7 +79,7 @@ func (c *Client) probeAll() bool {
 
 	for _, address := range c.nodes {
 		if d.unanswered[address]++; d.unanswered[address] == silentAfter {
-			c.CloseIdleConnections()
+			c.CloseIdleConnections() // pooled connections may all lead to the dead machine
 		}
 		go func() { c.learn(c.statusAt(address)) }()
 	}
@@ -92,7 +92,7 @@ func (c *Client) learn(fresh *Status, err *TryError) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if responded := err == nil || err.status != 0; responded {
+	if responded := err == nil || err.status != 0; responded { // even an HTTP error shows that the address is alive
 		delete(d.unanswered, fresh.address)
 	}
 	if err != nil {
@@ -102,6 +102,8 @@ func (c *Client) learn(fresh *Status, err *TryError) {
 	for try := range d.waiting {
 		old := try.status
 		if reason := reasonToGiveUp(old, fresh, d.unanswered[old.address] >= silentAfter); reason != nil {
+			// Discard the cached choice of node, so that the request is resent elsewhere. Only the first try to do so
+			// needs to close the connections.
 			if c.forget(old, old.address) {
 				c.CloseIdleConnections()
 			}
@@ -117,7 +119,7 @@ func (c *Client) learn(fresh *Status, err *TryError) {
 func reasonToGiveUp(old, fresh *Status, silent bool) error {
 	switch {
 	case fresh.ClusterID != old.ClusterID || fresh.Timeline != old.Timeline:
-		return nil
+		return nil // a different or restored cluster says nothing about our leader
 	case fresh.Leader != old.Leader && fresh.Term > old.Term: // a lagging node may report an earlier term's leader
 		return fmt.Errorf("no answer, and node %s leads now", fresh.Leader)
 	case silent:

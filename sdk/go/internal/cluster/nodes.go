@@ -16,16 +16,16 @@ const statusAge = 10 * time.Second // how long a Status is cached
 
 // Status is a node's description of the cluster.
 type Status struct {
-	Index     string `json:"index"`
-	IDPrefix  string `json:"id_prefix"`
-	Leader    string `json:"leader"`
+	Index     string `json:"index"`     // a position in the Raft log; see Submission.Since
+	IDPrefix  string `json:"id_prefix"` // the prefix that this client's transaction ids must have
+	Leader    string `json:"leader"`    // the leader's node id, or empty if there is none
 	Term      uint64 `json:"term,string"`
-	Ready     bool   `json:"ready"`
+	Ready     bool   `json:"ready"` // whether this node is the leader
 	ClusterID string `json:"cluster_id"`
 	Timeline  string `json:"timeline"`
 
-	address string // the URL that responded, which may be a load balancer's
-	at      time.Time
+	address string    // the URL that responded, which may be a load balancer's
+	at      time.Time // when the Status was requested
 }
 
 // search is one round of leader discovery, shared by concurrent callers.
@@ -35,7 +35,8 @@ type search struct {
 	err    *TryError
 }
 
-// node returns a recent Status that names a leader. It asks the nodes at most once.
+// node returns the Status of the node to use. If the cached Status is missing or too old, it starts a search or joins
+// the one in progress. It does not repeat a search that fails.
 func (c *Client) node(ctx context.Context) (*Status, *TryError) {
 	c.mu.Lock()
 	if st := c.status; st != nil && time.Since(st.at) <= statusAge {
@@ -79,13 +80,15 @@ func (c *Client) ask(s *search, failed string) {
 		case a := <-answers:
 			switch {
 			case a.err != nil:
+				// Keep the most useful error. A temporary error beats a permanent one, because it means that waiting
+				// may help. Among temporary errors, a node's response beats a network failure.
 				if s.err == nil || s.err.permanent() || a.err.status != 0 && !a.err.permanent() {
 					s.err = a.err
 				}
-			case a.status.Ready && a.status.address != failed:
+			case a.status.Ready && a.status.address != failed: // the leader, so look no further
 				s.status = a.status
 				waiting = 0
-			case s.status == nil || s.status.address == failed:
+			case s.status == nil || s.status.address == failed: // usable, but wait briefly for a better answer
 				s.status = a.status
 				enough = time.After(100 * time.Millisecond)
 			}
@@ -166,7 +169,7 @@ func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 		if err == nil {
 			return st, nil
 		}
-		if last == nil || ctx.Err() == nil {
+		if last == nil || ctx.Err() == nil { // keep the real cause rather than an error due to the deadline
 			last = err
 		}
 		if err.permanent() || !pause(ctx, tries) {

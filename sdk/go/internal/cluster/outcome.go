@@ -24,9 +24,9 @@ type Result struct {
 // (Get), or test whether an id is unused (Check).
 type Response struct {
 	Outcome   string
-	Heuristic string
-	Reason    struct{ Code, Participant, Message string }
-	Pending   []string
+	Heuristic string                                      // see IsHeuristic
+	Reason    struct{ Code, Participant, Message string } // why the transaction aborted
+	Pending   []string                                    // the participants that have not applied the decision yet
 	Branches  []struct {
 		Participant string
 		Result      json.RawMessage
@@ -48,6 +48,7 @@ func (r *Response) Result(id string) (Result, error) {
 		return result, &wire.Error{ID: id, Reason: r.Heuristic, Kind: wire.ErrUnknownOutcome, Message: "the decision is " + r.Outcome +
 			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + id + "'"}
 	}
+
 	switch r.Outcome {
 	case "COMMIT":
 	case "ABORT":
@@ -55,10 +56,13 @@ func (r *Response) Result(id string) (Result, error) {
 	default:
 		return result, &wire.Error{ID: id, Message: "it is not decided yet", Kind: wire.ErrUnknownOutcome}
 	}
+
 	result.Committed = true
 	if len(r.Pending) > 0 {
 		result.Pending = r.Pending
 	}
+
+	// Collect the payloads' results, skipping empty ones. A result that is not JSON arrives in base64.
 	for _, b := range r.Branches {
 		if b.Result == nil {
 			b.Result = b.Base64
@@ -100,10 +104,11 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 		var resp Response
 		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: struct{}{}}, &resp)
 		found := cmp.Or(resp.Transaction, &Response{})
-		seenUndecided := tries > 0
+		seenUndecided := tries > 0 // the loop repeats only after finding an undecided transaction
 
 		switch {
 		case err.reason() == "MAY_HAVE_COMMITTED", err != nil && seenUndecided:
+			// A transaction with this id may have committed, so the application must not assume that nothing happened.
 			return err.AsError(id, wire.ErrUnknownOutcome)
 		case err != nil:
 			return err.AsError(id, nil)
@@ -112,6 +117,8 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 		case found.Outcome == "COMMIT" && !found.IsHeuristic():
 			return wire.AlreadyCommitted(id)
 		case found.Outcome == "ABORT", found.IsHeuristic(), !pause(ctx, tries):
+			// The transaction aborted, is heuristic, or is still undecided at the deadline. Result has an error for
+			// each.
 			_, err := found.Result(id)
 			return err
 		}

@@ -30,7 +30,8 @@ type call struct {
 	Delivery
 }
 
-// do resends a call until it gets a definitive answer or ctx is done. st identifies the cluster that must answer.
+// do resends a call until it gets a definitive answer or ctx is done, and decodes the answer into out. st is the node
+// Status with which the run began, and identifies the cluster that must answer.
 func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) *TryError {
 	var body []byte
 	if call.body != nil {
@@ -42,11 +43,15 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 
 	var last *TryError
 	for tries := 0; ; tries++ {
-		now, err := c.node(ctx)
+		now, err := c.node(ctx) // the node to use for this try
 		if err == nil {
-			if now.ClusterID == st.ClusterID { // otherwise keep the old id, so that a different cluster rejects the call
+			// Each try names the cluster and timeline for which it is meant. If the address now leads to a different
+			// cluster, keep the original values, so that the wrong cluster rejects the call.
+			if now.ClusterID == st.ClusterID {
 				st = now
 			}
+
+			// watch cancels the try early if its node stops responding or another node becomes the leader.
 			*out = Response{}
 			watched, stop := c.watch(ctx, now)
 			err = c.try(watched, TryTimeout, now.address+call.path, st.ClusterID+"/"+st.Timeline, body, out)
@@ -63,17 +68,18 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 				return err
 			}
 			if !errors.Is(ctx.Err(), context.Canceled) {
-				c.forget(now, now.address)
+				c.forget(now, now.address) // search for a node again, and avoid this one if possible
 			}
 		}
 
-		if last == nil || ctx.Err() == nil {
+		if last == nil || ctx.Err() == nil { // keep the real cause rather than an error due to the deadline
 			last = err
 		}
 		if call.repeated != nil && ctx.Err() == nil {
 			call.repeated()
 		}
 		if !pause(ctx, tries) {
+			// Time is up. Return the last error, combined with the context's error.
 			ended := *last
 			ended.cause = ctx.Err()
 			if last.cause != nil && !errors.Is(last.cause, ctx.Err()) {

@@ -17,18 +17,22 @@ const reportTimeout = time.Second
 
 // Submission is the body of a Submit, a Release or a Report.
 type Submission struct {
-	ID          string         `json:"id,omitempty"`
-	Run         string         `json:"run,omitempty"`
-	Since       string         `json:"since,omitempty"`
-	Wait        string         `json:"wait,omitempty"`
-	Timeout     string         `json:"timeout,omitempty"`
-	ChosenID    bool           `json:"chosen_id,omitempty"`
-	Receipts    []string       `json:"receipts,omitempty"`
-	OwnReceipts []string       `json:"own_receipts,omitempty"`
+	ID  string `json:"id,omitempty"`
+	Run string `json:"run,omitempty"`
+
+	// Since is a position in the Raft log from before the run began. The cluster uses it to tell a long-delayed request
+	// from a new transaction.
+	Since string `json:"since,omitempty"`
+
+	Wait        string         `json:"wait,omitempty"`         // "COMPLETED" also waits for the branches
+	Timeout     string         `json:"timeout,omitempty"`      // the limit for the votes on payloads
+	ChosenID    bool           `json:"chosen_id,omitempty"`    // the application chose the id
+	Receipts    []string       `json:"receipts,omitempty"`     // the branches that services have prepared
+	OwnReceipts []string       `json:"own_receipts,omitempty"` // the caller's branches, which it commits itself
 	Branches    []wire.Payload `json:"branches,omitempty"`
-	Held        bool           `json:"held,omitempty"`
+	Held        bool           `json:"held,omitempty"` // the run used holds, so agents must end any that remain
 	Report      *Report        `json:"report,omitempty"`
-	Participant string         `json:"participant,omitempty"` // only in a Release
+	Participant string         `json:"participant,omitempty"` // where the run failed; only in a Release
 }
 
 // A Report summarizes a transaction for the cluster's transaction list.

@@ -20,15 +20,16 @@ import (
 // A try is a single HTTP request to one node. This file sends it and classifies its failure: whether the request may
 // have taken effect, and whether it is worth resending. The loop that resends it is in repeat.go.
 
-const maxResponse = 32 << 20
+const maxResponse = 32 << 20 // bytes
 
-// TryError describes the failure of one attempt to send a request.
+// TryError describes the failure of one try. Its exported fields are decoded from the node's error response, whose
+// action tells the client to send the same request again (RESEND), start a new run (RETRY) or give up (FAIL).
 type TryError struct {
 	Message string `json:"message"`
 	Details struct {
 		Reason      string `json:"reason"`
-		Action      string `json:"action"` // RESEND, RETRY or FAIL; empty if the network or a proxy has failed
-		Rejected    string `json:"rejected"`
+		Action      string `json:"action"`   // RESEND, RETRY or FAIL; empty if the network or a proxy has failed
+		Rejected    string `json:"rejected"` // "true" if the node guarantees that the try had no effect
 		Participant string `json:"participant"`
 	} `json:"details"`
 
@@ -43,6 +44,7 @@ func (e *TryError) reason() string {
 	return e.Details.Reason
 }
 
+// sent reports whether the request may have reached a node. Only a failure to connect rules that out.
 func (e *TryError) sent() bool { return !errors.As(e.cause, &dialError{}) }
 
 // rejected reports whether a node guarantees that the try had no effect. A status alone could come from a proxy.
@@ -56,7 +58,9 @@ func (e *TryError) resend() bool {
 	return slices.Contains([]int{0, 429, 502, 503, 504}, e.status)
 }
 
-// permanent reports whether a Status request failed because of the configuration, so that waiting will not help.
+// permanent reports whether a request for a node's Status failed because of the configuration, so that waiting will not
+// help. That is the case after most 4xx statuses, if we reject the server's certificate, or if the server rejects the
+// handshake with a TLS alert (a "remote error").
 func (e *TryError) permanent() bool {
 	var verification *tls.CertificateVerificationError
 	var alert *net.OpError
@@ -71,6 +75,8 @@ func (e *TryError) AsError(id string, kind error) *wire.Error {
 }
 
 // try sends one request, and decodes the response into out. Without a body it is a GET.
+//
+// If cluster is not empty, it has the form CLUSTER_ID/TIMELINE, and a node of any other cluster rejects the request.
 func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster string, body []byte, out any) *TryError {
 	if ctx.Err() != nil {
 		return &TryError{cause: dialError{ctx.Err()}}
@@ -90,6 +96,7 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 		return &TryError{cause: dialError{err}}
 	}
 
+	// Give the node 90% of our time limit, so that its answer can still arrive before we give up.
 	deadline, _ := ctx.Deadline()
 	req.Header["Request-Timeout"] = []string{strconv.FormatInt(max(time.Until(deadline).Milliseconds()*9/10, 1), 10) + "ms"}
 	if body != nil {

@@ -27,6 +27,8 @@ type withValues struct {
 	values context.Context
 }
 
+// Value hides the cancellation of c.values. Package context finds a parent's cancellation state through Value, so
+// context.Cause would otherwise consult the wrong context.
 func (c withValues) Value(key any) any { return context.WithoutCancel(c.values).Value(key) }
 
 // WithDefaultTimeout gives ctx a deadline if it has none.

@@ -45,24 +45,24 @@ type Exchange struct {
 	From       *Sender
 	Send       wire.SendFunc
 	Method     string
-	Header     http.Header // the application's headers
-	Repeatable bool
-	Tickets    wire.Tickets
+	Header     http.Header  // the application's headers
+	Repeatable bool         // whether the body can be sent again
+	Tickets    wire.Tickets // the run's tickets, to send with the request
 
-	end string // wire.Prepare, wire.Drop, or empty for an ordinary call
+	end string // wire.Prepare or wire.Drop to end a hold, or empty for an application's call
 }
 
 // Run returns the last reply and its verified header. The error is a *wire.Failure if Run gave up, or ctx.Err() if the
 // context ended first.
 func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	var (
-		misses        int // the number of "elsewhere" answers
-		missesInARow  int // how many of the latest misses came from the same replica
-		refusals      int // the number of "busy" answers
-		lastMiss      string
+		misses        int    // the number of "elsewhere" answers
+		missesInARow  int    // how many of the latest misses came from the same replica
+		refusals      int    // the number of "busy" answers
+		lastMiss      string // the latest "elsewhere" answer, which names the replica that sent it
 		newConnection bool
 	)
-	giveUpAt := e.From.Remaining() / 2 // leave half of the time for a retry
+	giveUpAt := e.From.Remaining() / 2 // stop waiting for a busy service in time to retry the whole run
 
 	for {
 		reply, response := e.tryUntilConnected(ctx, newConnection)
@@ -87,6 +87,8 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 			if !e.Repeatable || e.From.Remaining() < giveUpAt {
 				return reply, response, &wire.Failure{Kind: wire.ErrConflict, Message: "the service is busy: it is stopping, or has no free thread for this transaction"}
 			}
+
+			// Back off exponentially, with jitter.
 			pause = min(2*time.Millisecond<<min(refusals, 5), 50*time.Millisecond)
 			pause = pause/2 + rand.N(pause)
 			refusals++
@@ -95,7 +97,8 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 			return reply, response, nil
 		}
 
-		// A connection-level load balancer always routes a reused connection to the same replica.
+		// A connection-level load balancer always routes a reused connection to the same replica. If we seem to be
+		// stuck on one replica, stop reusing connections.
 		newConnection = newConnection || max(missesInARow, refusals) >= stickyTries
 		if !contexts.Sleep(ctx, pause) {
 			return reply, response, ctx.Err()
@@ -138,7 +141,7 @@ func (e Exchange) try(ctx context.Context, newConnection bool) (wire.Reply, wire
 	}
 
 	reply := e.Send(ctx, wire.Try{Header: headers, KeepBody: from.Holding, NewConnection: newConnection})
-	if reply.IsRefusal() {
+	if reply.IsRefusal() { // a refusal to join is unsigned, so trust nothing but its explanation
 		reason, _ := wire.ParseRefusal(reply.Receipts)
 		return reply, wire.Response{Reason: reason}
 	}

@@ -9,36 +9,42 @@ import (
 )
 
 // A held branch is a database transaction that stays open across several calls to a service. Each call borrows the
-// branch and sets a savepoint first, so the call can be undone if it fails or its response is lost. The hold numbers
-// its calls, which it records as steps. Not every call uses every database, so each branch tracks which steps its
-// savepoints belong to.
+// branch and sets a savepoint first, so that the call can be undone if it fails or its response is lost.
+//
+// The hold numbers the calls that it serves, and refers to them as steps. Not every call uses every database, so each
+// branch tracks which steps its savepoints belong to. For example, if only steps 0 and 2 use the orders database, that
+// branch has two savepoints. Undoing everything after step 0 means rolling back to the second one.
 
 // A heldBranch is a branch together with the calls that have used it, so that later calls can be rolled back.
 type heldBranch struct {
 	*localtx.Branch
-	calls []heldCall
+	calls []heldCall // oldest first, and never empty; calls[i] starts at savepoint number i+1
 }
 
 // heldCall records one call's use of a held branch. Each call starts with a savepoint that stays open.
 type heldCall struct {
 	step int // the call's index in Hold.steps
 
-	// These are set when the call ends. wrote and watched preserve the branch's Writes.Wrote and Watched, which are
-	// reset for each call.
-	ended     bool // the call has finished
-	wrote     bool // the call may have written or locked rows
-	watched   bool // the service needs this branch's outcome for callbacks, so it must be prepared even without writes
-	lostLocks bool // a local rollback released row locks on which the caller still relies
+	// The remaining fields are set when the call ends. The branch itself tracks only the current call, so they preserve
+	// what is needed later, for example to decide whether the branch must be prepared.
+	ended   bool // the call has finished
+	wrote   bool // the call may have written or locked rows
+	watched bool // the service needs this branch's outcome for callbacks, so it must be prepared even without writes
+
+	// lostLocks means that the call locked rows, as with SELECT FOR UPDATE, and then released the locks by rolling back
+	// its local transaction. The caller may still rely on those locks, so later calls must not write.
+	lostLocks bool
 }
 
 // setCalls replaces the calls, and updates the branch's fields that are derived from them.
 func (b *heldBranch) setCalls(calls []heldCall) {
 	b.calls = calls
-	b.Depth = len(calls)
+	b.Depth = len(calls) // one open savepoint per call
 	b.HasEarlierCalls = calls[0].ended
 	b.LostLocks = slices.ContainsFunc(calls, func(c heldCall) bool { return c.lostLocks })
 }
 
+// find returns the hold's branch in p, or nil.
 func (h *Hold) find(p *branch.Pool) *heldBranch {
 	for _, b := range h.branches {
 		if b.Pool.SameAs(p) {
@@ -54,23 +60,34 @@ func (h *Hold) HasBranches() bool { return len(h.branches) > 0 }
 // HasBranchIn reports whether the hold has a branch in this pool.
 func (h *Hold) HasBranchIn(p *branch.Pool) bool { return h.find(p) != nil }
 
-// Borrow lends the hold's branch in p to the request, beginning a new branch if necessary. If the returned branch is
-// not nil, the request is responsible for it even if there is also an error.
+// Borrow lends the hold's branch in p to the request that scope describes, beginning a new branch if necessary.
+//
+// It can return both a branch and an error, for example if the savepoint cannot be set. The request must then still add
+// the branch to its own list, so that it is cleaned up when the request ends.
 func (h *Hold) Borrow(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
 	b := h.find(p)
 	if b == nil {
 		return h.beginBranch(ctx, scope, p, options)
 	}
 
+	// Make the branch use this request's context, and report its failures to this request.
 	b.PassTo(scope)
+
+	// Refuse the call if an earlier call changed the database session in a way that the library could not undo. This
+	// call might otherwise run with another tenant's role or schema.
 	if err := b.CheckRestored(); err != nil {
 		return nil, err
 	}
+
+	// Record the call, and set the savepoint that marks its start.
 	h.addCall(b)
 	return b.Branch, b.BeginCall()
 }
 
+// beginBranch begins the hold's branch in p, with the current request as its first call.
 func (h *Hold) beginBranch(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
+	// A held branch occupies a connection between calls, so each pool allows only a limited number of them. The branch
+	// calls TakePlace to wait for a free slot before it takes a connection.
 	options.TakePlace = func(ctx context.Context) (func(), error) { return acquireSlot(ctx, p, h.holder.maxHolds) }
 	begun, err := localtx.BeginBranch(ctx, scope, p, options)
 	if err != nil {
@@ -83,12 +100,15 @@ func (h *Hold) beginBranch(ctx context.Context, scope *localtx.Scope, p *branch.
 	return begun, nil
 }
 
+// addCall records that the current request is using b. The request is appended to h.steps only when it ends, so its
+// step number is the present length of that list.
 func (h *Hold) addCall(b *heldBranch) {
 	b.setCalls(append(b.calls, heldCall{step: len(h.steps)}))
 	h.borrowed = append(h.borrowed, b)
 }
 
-// EndCall makes the branches that the request has borrowed ready for the next call.
+// EndCall ends the current call in every branch that it borrowed. It restores the session's settings for the next call,
+// and records what this call did.
 func (h *Hold) EndCall() error {
 	for _, b := range h.borrowed {
 		lostLocks, err := b.EndCall()
@@ -101,32 +121,39 @@ func (h *Hold) EndCall() error {
 		call.wrote = b.Writes.Wrote
 		call.watched = b.Watched
 		call.lostLocks = lostLocks
-		b.setCalls(b.calls)
+		b.setCalls(b.calls) // recompute the derived fields
 	}
 	return nil
 }
 
-// rewind rolls back the calls made after the hold's first n steps.
+// rewind keeps the work of the hold's first n steps, and rolls back all later calls in this branch.
 func (b *heldBranch) rewind(ctx context.Context, n int) error {
+	// The index of the first call to undo is also the number of calls to keep.
 	kept := slices.IndexFunc(b.calls, func(c heldCall) bool { return c.step >= n })
 	switch {
-	case kept < 0:
+	case kept < 0: // none of the later steps used this branch
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
-		// Undo the writes, but keep the branch and its snapshot. The service that made the discarded call may have used
-		// the result to answer 404, and the caller may act on that answer.
+		// All of the branch's calls are undone, but the hold continues, and at least one of those calls has returned a
+		// result. For example, service A read a row through this service and then answered 404. A's call is discarded,
+		// yet A's caller may act on the 404, so later calls must see the same snapshot.
+		//
+		// Roll back to the first savepoint instead of ending the transaction. The savepoint stays open, and an empty
+		// placeholder call accounts for it.
 		b.setCalls([]heldCall{{step: 0, ended: true}})
 		return b.RewindCalls(ctx, 1, true)
-	case kept == 0:
+	case kept == 0: // the hold is ending, or the branch's only call never finished, so the snapshot is not needed
 		b.Rollback(ctx)
 		return nil
 	}
 
+	// Roll back to the savepoint of the first call to undo, and release that savepoint.
 	b.setCalls(b.calls[:kept])
 	return b.RewindCalls(ctx, kept+1, false)
 }
 
-// handOverForPrepare hands the branch to the request that will prepare it, merging the state of all earlier calls.
+// handOverForPrepare assigns the branch to the caller's final request, which prepares the hold. That request runs no
+// statements, so the branch would look read-only and skip the prepare. Merging the flags of all calls prevents that.
 func (b *heldBranch) handOverForPrepare(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {

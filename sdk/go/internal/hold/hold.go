@@ -30,6 +30,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// pingInterval is how often an idle hold checks its database connections.
 const pingInterval = time.Second
 
 // A Callback is an application function to call once the outcome is known.
@@ -43,27 +44,29 @@ type Callback = func(committed bool)
 // caller received, and any later steps are rolled back.
 type Hold struct {
 	holder *Holder
-	run    string // ID:RUN
+	run    string // the transaction id and run id, as ID:RUN
 
 	ctx    context.Context // cancelled to end the hold
 	cancel func()
-	ended  chan struct{}
+	ended  chan struct{} // closed once the hold has been cleaned up
 
-	// dropWait is how long a request to roll back this hold can wait for downstream services to roll back their
-	// holds, as a time.Duration.
+	// When the caller asks to drop (roll back) this hold, the holds that it began in other services are dropped too.
+	// dropWait is how long to wait for those services, as a time.Duration.
 	dropWait atomic.Int64
 
-	// mutex is the lock held by the request being served, and guards the fields below. A request must acquire its own
-	// lock before this one.
+	// mutex is locked by the request being served, and guards the fields below. It is a channel so that a wait can be
+	// cancelled. A request must acquire its own lock (localtx.Turns) before this one.
 	mutex    chan struct{}
 	unlink   func() bool   // stops ctx from cancelling the current request
 	borrowed []*heldBranch // the branches in use by the current request
 	deadline time.Time     // set by the first call
 	timer    *time.Timer   // fires at the deadline; nil before the first step
-	steps    []step
-	branches []*heldBranch
-	// reads contains one entry per request served. It lists the databases that the request read, so that the caller can
-	// detect a lost update if the hold is rolled back.
+	steps    []step        // the finished calls, oldest first
+	branches []*heldBranch // one per pool that the calls have used
+
+	// reads contains one entry per request served, which collects the databases that were read by branches that have
+	// ended. If the hold is rolled back and the run continues, a write based on those reads could lose an update, so
+	// Holder.Drop reports them to the caller.
 	reads []*branch.ProtectedReads
 }
 
@@ -75,7 +78,7 @@ type Work struct {
 
 // A step is one execution of a call. A failed call is also a step, but its writes have been rolled back.
 type step struct {
-	id string
+	id string // random; the step's ticket contains it
 	Work
 }
 
@@ -88,6 +91,7 @@ func workOf(steps []step) (all Work) {
 	return all
 }
 
+// hasEnded returns the failure for a request whose ticket refers to a hold or step that no longer exists.
 func hasEnded() *wire.Failure {
 	return wire.HoldLost("a service has lost its hold on the transaction's earlier calls; it has timed out, lost its connection or stopped, "+
 		"or a proxy has repeated a call", nil)
@@ -131,6 +135,7 @@ func (h *Hold) lock(ctx context.Context) bool {
 	return false
 }
 
+// unlock unlocks the hold. If all steps have been rolled back or handed over to be prepared, it also ends the hold.
 func (h *Hold) unlock() {
 	if len(h.steps) == 0 { // no valid ticket refers to this hold
 		h.cancel()
@@ -138,12 +143,15 @@ func (h *Hold) unlock() {
 	<-h.mutex
 }
 
-// supervise cleans up when the hold ends, and pings its idle connections until then. When a caller loses track of a
-// hold, an agent kills its database sessions, and the pings free their slots in the pool before the timeout.
+// supervise runs on its own goroutine for the life of the hold, and rolls back any remaining work when the hold ends.
+//
+// Until then, it pings the hold's connections between calls. If the first response is lost, the caller has no ticket
+// with which to end the hold, so an agent kills the hold's database sessions instead. The ping notices this, and frees
+// the connections without waiting for the timeout.
 func (h *Hold) supervise() {
 	for contexts.Sleep(h.ctx, pingInterval) && h.lock(h.ctx) {
 		if slices.ContainsFunc(h.branches, (*heldBranch).IsBroken) {
-			h.rewind(0)
+			h.rewind(0) // keep no steps, which rolls back everything
 		}
 		h.unlock()
 	}

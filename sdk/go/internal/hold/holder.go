@@ -27,14 +27,14 @@ var (
 type Holder struct {
 	ID string // random, to distinguish this holder from replicas and from services with the same name
 
-	name       string // may be empty
-	maxHolds   int    // negative for the default
+	name       string // the service's name; may be empty
+	maxHolds   int    // the limit on held branches per pool; 0 disables holds, and negative selects the default
 	rolledBack func(run string, callbacks []Callback)
 
 	mu       sync.Mutex
-	holds    map[*Hold]bool
+	holds    map[*Hold]bool   // the open holds
 	bySteps  map[string]*Hold // keyed by step id, including steps that were rolled back
-	draining bool
+	draining bool             // the service is shutting down, and begins no new holds
 }
 
 // NewHolder returns a service's Holder. A nil maxHolds selects the default. rolledBack receives the callbacks of steps
@@ -59,6 +59,8 @@ func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks
 // IsElsewhere reports whether a request must go to another replica.
 func (h *Holder) IsElsewhere(run wire.Run) bool {
 	ticket, _ := run.Tickets.Find(h.name)
+
+	// A replica with holds disabled serves application calls itself, whichever replica the ticket names.
 	ignoresTickets := h.maxHolds == 0 && run.End == ""
 	return ticket.Holder != "" && ticket.Holder != h.ID && !ignoresTickets
 }
@@ -81,12 +83,15 @@ func (h *Holder) find(run wire.Run) *Hold {
 type Admission struct {
 	Holding          bool         // the request must Enter a hold, and its calls ask other services for holds
 	Tickets          wire.Tickets // the tickets to send with those calls
-	SecondCallAdvice string       // explains why a requested hold is not used; otherwise empty
+	SecondCallAdvice string       // why a requested hold is not used, for the error that a second call would cause
 }
 
 // Admit decides whether a request needs a hold. After a failure, the handler must not run.
 func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	ticket, _ := run.Tickets.Find(h.name)
+
+	// In the handler's own calls, replace this service's ticket with a "busy" mark. If a request arrives with that
+	// mark, we know that the chain of calls has looped back to this service.
 	tickets := run.Tickets.With(wire.Ticket{Name: h.name, State: wire.Busy})
 
 	switch {
@@ -98,8 +103,8 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	case h.name == "":
 		return Admission{}, wire.RollbackOnly("this service cannot hold, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
 	case ticket.State == wire.Busy:
-		// This service is waiting for one of its own calls, which has now called back into it. Waiting for the hold
-		// would deadlock.
+		// This service called another one, which is now calling back. The first request still has the hold locked, so
+		// waiting for it would deadlock. Serve this request without a hold.
 		return Admission{SecondCallAdvice: wire.AdviceCallBack}, nil
 	case len(tickets) > maxTickets:
 		return Admission{}, tooManyTickets()
@@ -120,6 +125,8 @@ func (h *Holder) Enter(run wire.Run, scope *branch.Scope, cancel func()) (*Hold,
 	if found == nil {
 		return nil, scope.Failures.Fail(hasEnded())
 	}
+
+	// Lock the hold, and undo any steps after the ticket's step, since the caller never saw them succeed.
 	if err := found.resume(scope, cancel, ticket.Step); err != nil {
 		return nil, err
 	}
@@ -160,15 +167,18 @@ func (h *Holder) forget(ended *Hold) {
 	maps.DeleteFunc(h.bySteps, func(_ string, other *Hold) bool { return other == ended })
 }
 
-// Drop handles an end=drop request by rolling back the hold. The response lists the databases in which a later write
-// could cause a lost update (see branch.ProtectedReads). If the hold had already ended, those reads are unknown, and
-// the response reports a conflict.
+// Drop handles an end=drop request by rolling back the hold.
+//
+// The run may continue afterwards and act on what the hold's calls read, although the database no longer protects those
+// reads against lost updates. The response therefore lists the affected databases, and the caller rejects later writes
+// to them. If the hold had already ended, the list is unknown, and the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
 	if found == nil || found.ctx.Err() != nil {
 		return hasEnded().Response()
 	}
 
+	// Hold.supervise performs the rollback. Let it wait for downstream services for as long as the run has left.
 	found.dropWait.Store(int64(run.Timeout))
 	found.cancel()
 	<-found.ended

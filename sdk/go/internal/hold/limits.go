@@ -25,8 +25,8 @@ func tooManySteps() *wire.Failure {
 	return wire.RollbackOnly(fmt.Sprintf("a transaction can call one service at most %d times; do more in each call", maxSteps), nil)
 }
 
-// acquireSlot waits for a free slot under the pool's limit on held branches. A negative limit selects the default, which
-// reserves a quarter of the connections for ordinary requests.
+// acquireSlot waits until the pool has fewer than limit held branches, and returns a function that frees the slot. A
+// negative limit selects the default, which reserves a quarter of the connections for requests without a hold.
 func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), err error) {
 	if limit < 0 {
 		limit = defaultMaxHolds
@@ -39,7 +39,7 @@ func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), e
 			"raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
 	}
 
-	places := p.Places(limit)
+	places := p.Places(limit) // a semaphore with one element per held branch
 	select {
 	case places <- struct{}{}:
 		return func() { <-places }, nil

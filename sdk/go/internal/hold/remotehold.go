@@ -21,10 +21,10 @@ const dropTimeout = time.Second // how long to try dropping a hold before leavin
 
 // A Remote is a hold that a call has begun in another service.
 type Remote struct {
-	begunBy *Sender
-	ticket  wire.Ticket // the hold's first ticket
-	send    wire.SendFunc
-	header  http.Header
+	begunBy *Sender       // the request whose call began the hold
+	ticket  wire.Ticket   // the hold's first ticket
+	send    wire.SendFunc // sends OPTIONS to that call's URL
+	header  http.Header   // that call's headers, which a gateway may need for routing or authentication
 }
 
 // callOnly matches the headers that describe a body, a condition or an idempotency key. They would be wrong in the request
@@ -47,19 +47,23 @@ func NewRemote(ctx context.Context, from *Sender, ticket wire.Ticket, headers ht
 // Name returns the service's name.
 func (h *Remote) Name() string { return h.ticket.Name }
 
-// Prepare asks the service to prepare the work of all calls up to and including the call that its ticket names. See
-// Exchange.Run for the results.
+// Prepare asks the service to prepare its hold. tickets contains the run's latest tickets, which tell each service the
+// last call to include. See Exchange.Run for the results.
 func (h *Remote) Prepare(from *Sender, tickets wire.Tickets) (wire.Reply, wire.Response, error) {
 	return h.ending(from, tickets, wire.Prepare).Run(from.Ctx)
 }
 
+// ending returns the request that ends the hold. end is wire.Prepare or wire.Drop.
 func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange {
 	return Exchange{From: from, Send: h.send, Method: http.MethodOptions, Header: h.header, Repeatable: true, Tickets: tickets, end: end}
 }
 
-// DropAll asks services to roll back their holds, waiting for maxWait or dropTimeout, whichever is longer. If a
-// service is unreachable, its database's agent ends the hold instead. Each service reports which databases it had read,
-// and DropAll records them so that a later write cannot cause a lost update (see branch.ProtectedReads).
+// DropAll asks services to roll back their holds, and waits for maxWait or dropTimeout, whichever is longer. If a
+// service is unreachable, its database's agent ends the hold instead.
+//
+// The run may continue, and write something based on what a dropped hold read. That could lose an update, because the
+// transaction that did the reading is gone. Each service therefore reports the databases that it read, and DropAll
+// records them so that a later write to one of them fails (see branch.ProtectedReads).
 func DropAll(holds []*Remote, maxWait time.Duration) {
 	var group sync.WaitGroup
 	for _, h := range holds {
@@ -71,10 +75,10 @@ func DropAll(holds []*Remote, maxWait time.Duration) {
 
 			_, response, _ := h.ending(h.begunBy, wire.Tickets{h.ticket}, wire.Drop).Run(ctx)
 			switch {
-			case !h.begunBy.Reads.WriteMayFollow():
-			case response.Value == wire.ReceiptList(nil) && !response.Malformed:
+			case !h.begunBy.Reads.WriteMayFollow(): // the run will not write again, so the reads do not matter
+			case response.Value == wire.ReceiptList(nil) && !response.Malformed: // the service confirmed the rollback
 				h.begunBy.Reads.Add(response.Reads)
-			default:
+			default: // without the list, any later write could lose an update
 				h.begunBy.Reads.MarkUnknown()
 			}
 		}()

@@ -28,7 +28,8 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 		return scope.Failures.Fail(hasEnded())
 	}
 
-	// The sender never saw the later steps succeed, so their work must not commit.
+	// The sender never saw the later steps succeed, so their work must not commit. Fail if the ticket's own step has
+	// already been rolled back, if the hold has ended, or if the rollback fails.
 	i := h.indexOf(id)
 	if i < 0 || h.ctx.Err() != nil || !h.rewind(i+1) {
 		h.unlock()
@@ -62,8 +63,8 @@ func (h *Hold) UndoCall() bool { return h.rewind(len(h.steps)) }
 // UndoAll rolls back the work of all calls.
 func (h *Hold) UndoAll() { h.rewind(0) }
 
-// TakeOver transfers the work of all steps to the request that will prepare the hold. That request returns the ticket
-// done, which tells the caller that the hold is prepared.
+// TakeOver empties the hold, and transfers its branches and the work of all steps to the request that will prepare
+// them. done is a special ticket for that request's response, which tells the caller that the hold is prepared.
 func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
 	for _, b := range h.branches {
 		b.handOverForPrepare(scope)
@@ -89,6 +90,7 @@ func (h *Hold) rewind(n int) bool {
 	}
 	h.branches = slices.DeleteFunc(h.branches, (*heldBranch).IsDone)
 
+	// Also roll back the holds that the undone steps began in other services, and run their AfterRollback callbacks.
 	undone := workOf(h.steps[n:])
 	h.steps = h.steps[:n]
 	DropAll(undone.Remotes, time.Duration(h.dropWait.Load()))

@@ -16,9 +16,9 @@ import (
 // It is safe for concurrent use, and the zero value is ready to use.
 type Remotes struct {
 	mu       sync.Mutex
-	known    wire.Tickets
+	known    wire.Tickets // the latest ticket of every service, to send with the next call
 	returned wire.Tickets // tickets from this request's calls, to forward in its response
-	toEnd    []*Remote
+	toEnd    []*Remote    // the holds that this request began, and must therefore prepare or roll back
 }
 
 // Inherit sets the tickets that arrived with the request.
@@ -91,9 +91,13 @@ func (r *Remotes) CheckDone() *wire.Failure {
 	return nil
 }
 
-// ExpectsTickets reports whether the tickets returned by an application's call are valid. They are invalid if the call
-// did not ask for a hold, or if a service's ticket is or was marked as busy or done. Such tickets stand for work that
-// this request would never prepare.
+// ExpectsTickets reports whether the tickets that an application's call returned are plausible, given the tickets that
+// were sent with it. It rejects tickets for work that this request would never prepare:
+//
+//   - The call did not ask for a hold at all.
+//   - A returned ticket carries a state instead of identifying a call. The states are "done", for a hold that is
+//     already prepared, and "busy", for a service that is waiting further up the chain of calls.
+//   - A returned ticket comes from a service that was already in one of those states.
 func (s *Sender) ExpectsTickets(returned, sent wire.Tickets) bool {
 	return !slices.ContainsFunc(returned, func(t wire.Ticket) bool {
 		before, _ := sent.Find(t.Name)

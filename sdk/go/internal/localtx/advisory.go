@@ -7,16 +7,20 @@ package localtx
 
 // advisoryLocks tracks a branch's session locks across all its calls.
 type advisoryLocks struct {
-	kept    string // the last result of keep_locks
+	kept    string // the locks that keep_locks has acquired so far, in that routine's own encoding
 	changed bool   // whether a statement may have taken or released a lock since then
 }
 
-// keepLocks runs before every statement. It calls keep_locks if this statement or the previous one changes locks.
+// keepLocks runs before every statement. from is the connection, as the application sees it, that sent the statement.
+//
+// It calls keep_locks before a statement that takes or releases an advisory lock, so that an unlock cannot free the
+// lock. It calls the routine again before the following statement, to pick up a lock that has just been taken.
 func (s *Statement) keepLocks(from *Handle) error {
 	b := s.branch
 	locks := &s.branch.locks
 	if s.traits.AdvisoryLock {
-		// Session locks are reentrant, so two connections that share the branch's session would not block each other.
+		// Suppose that the application takes the same lock on two open connections, and expects the second to wait.
+		// Both share the branch's session, and session locks are reentrant, so both would get the lock at once.
 		if b.locker != nil && b.locker != from && !b.locker.released.Load() {
 			return b.scope.Failures.Fail(Overlap("both take session locks, which would not exclude each other"))
 		}
@@ -25,6 +29,9 @@ func (s *Statement) keepLocks(from *Handle) error {
 
 	changes := s.traits.AdvisoryLock || s.traits.AdvisoryUnlock
 	b.SentSessionLock = b.SentSessionLock || changes
+
+	// Skip the routine if no lock is affected, if the transaction accepts only a rollback after an error, or if this
+	// database has no such routine.
 	if !changes && !locks.changed || s.tx.aborted || b.Dialect.Locks == nil {
 		return nil
 	}
@@ -32,7 +39,7 @@ func (s *Statement) keepLocks(from *Handle) error {
 	kept, err := b.Ask(b.Dialect.Locks.Keep(), locks.kept)
 	locks.kept = kept
 	locks.changed = changes
-	return b.LoseAfter(err)
+	return b.LoseAfter(err) // an error makes the branch unusable
 }
 
 // transferLocks returns the SQL that moves the kept locks to the transaction, just before it is prepared.

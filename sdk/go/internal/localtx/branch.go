@@ -31,7 +31,7 @@ import (
 // A Scope is the information about a request that its local transactions need.
 type Scope struct {
 	*branch.Scope
-	Turns   *Turns
+	Turns   *Turns // the request lock, and whether the request still accepts work
 	Effects Effects
 
 	// Isolation returns the level declared by the route or transaction function, or "".
@@ -60,14 +60,14 @@ type Branch struct {
 	*branch.Branch
 	scope *Scope
 
-	savepoint   savepointState
-	deferred    []string // SQL that cleans up settings, to send after txSavepoint is released
-	session     sessionState
-	locks       advisoryLocks
-	shared      sharedReads
-	history     writeHistory
-	writers     int // the number of local transactions that have sent a write
-	firstReader *Tx // the transaction that may have established the snapshot, or nil
+	savepoint   savepointState // the state of the savepoint that marks the start of a local transaction
+	deferred    []string       // SQL that cleans up settings, to send once that savepoint is released
+	session     sessionState   // the application's changes to the session; see session.go
+	locks       advisoryLocks  // the advisory locks to keep until the commit; see advisory.go
+	shared      sharedReads    // the queries that share the open savepoint; see sharedreads.go
+	history     writeHistory   // whether the branch has written in any call
+	writers     int            // the number of local transactions that have sent a write
+	firstReader *Tx            // the transaction that may have established the snapshot, or nil
 
 	// LostLocks reports whether a rollback in an earlier call released row locks on which the caller still relies.
 	LostLocks bool
@@ -77,12 +77,12 @@ type Branch struct {
 
 // callState is the part of a branch's state that is reset for each request in a hold.
 type callState struct {
-	statementFailed bool
+	statementFailed bool // a statement returned an error, and may have written before it failed
 	ownWait         bool // the application set its own lock timeout
 	releasedLocks   bool // a transaction that only locked rows was rolled back
 
 	open    []*Tx      // the application's open local transactions
-	current *Tx        // the transaction that owns txSavepoint, or nil
+	current *Tx        // the one open transaction that has savepoints, or nil; see overlap.go
 	last    *Statement // the latest statement, until CompleteStatement is called
 	locker  *Handle    // the connection that last took a session lock, or nil
 
@@ -93,6 +93,8 @@ type callState struct {
 func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options branch.Options) (_ *Branch, err error) {
 	b := &Branch{scope: scope}
 	options.Savepoints = func(d *branch.Dialect) (statements []string) {
+		// TakePlace is set only for a branch in a hold. There, each call gets a savepoint too, so that it can be
+		// undone.
 		if held := options.TakePlace != nil; held {
 			statements = []string{callSavepoint(1)}
 		}
@@ -122,6 +124,8 @@ func (b *Branch) EndWork() {
 	}
 	b.CompleteStatement()
 
+	// A query can fail in rows that the application never reads, so the application believes that it succeeded. Setting
+	// Lost makes the branch unusable, which prevents the prepare.
 	for _, s := range b.unseen {
 		if s.unseen.Load() {
 			b.Lost = cmp.Or(b.Lost, s.unseenFailure())
@@ -160,8 +164,11 @@ func (b *Branch) CommitOnePhase(ctx context.Context) error {
 // close returns the cleanup SQL to send before the prepare. It also discards the connection if its session state could
 // leak into the pool.
 func (b *Branch) close() []string {
-	// Close the connection if the application has not yet reset a setting that it changed. In a hold, close it after
-	// any change, because the values that the library restores between calls last only until the branch is prepared.
+	// Do not let the pool's next user inherit a setting such as a role. That could happen in two ways:
+	//
+	//   - The application changed the session on a connection that it still holds, so it may not have reset it yet.
+	//   - A call in a hold changed the session. The library restores the original values between calls, but the
+	//     restored values last only until the branch is prepared.
 	if b.session.resetIsPending() || b.IsHeld() && b.session.changed() {
 		b.Discard()
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// callSavepoint returns the SQL that marks the start of a call. depth is 1 for the branch's first call, 2 for its
+// second, and so on.
 func callSavepoint(depth int) string { return "SAVEPOINT concordat_call_" + strconv.Itoa(depth) }
 
 // PassTo assigns a held branch to a request, and clears the previous request's state.
@@ -33,23 +35,26 @@ func (b *Branch) CheckRestored() error {
 	return nil
 }
 
-// BeginCall sets the savepoint that marks the start of a later call. Depth must already include that call.
+// BeginCall sets the savepoint that marks the start of a second or later call, and checks that the branch's isolation
+// level is strict enough for that call. Depth, the number of calls in the branch, must already include the new call.
 func (b *Branch) BeginCall() error {
 	statements := append(b.releaseTxSavepoint(), callSavepoint(b.Depth))
 	if b.Send(append(statements, b.presetTxSavepoint(b.Dialect)...)...) != nil {
-		return b.scope.Failures.Fail(b.Lost)
+		return b.scope.Failures.Fail(b.Lost) // Send has stored its error in Lost
 	}
 	return b.InheritIsolation(b.scope.Isolation())
 }
 
 // EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
-// locks on which its caller may still rely.
+// locks on which its caller may still rely; see checkReleasedLocks for an example.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	// The database may have seen a write that the SQL did not show. Record that, so that it is not blamed on the
-	// queries of a later call (see sharedreads.go).
+	// Writes.Wrote is reset for the next call, so carry it over into the branch's history. Otherwise a write that a
+	// stored function made in this call could be blamed on a later call's queries (see sharedreads.go).
 	if b.Writes.Wrote {
 		b.history = max(b.history, mayHaveWritten)
 	}
+
+	// Restore PostgreSQL's settings along with the next statement, and MariaDB's or MySQL's user variables now.
 	if b.TracksSettings {
 		b.deferred = append(b.deferred, b.Dialect.Settings.EndCall())
 	}
@@ -60,7 +65,7 @@ func (b *Branch) EndCall() (lostLocks bool, _ error) {
 		return false, nil
 	}
 
-	// The stricter levels prevent a lost update without the lock.
+	// Losing a lock matters only at READ COMMITTED and below. Stricter levels prevent a lost update without it.
 	level, err := b.Isolation()
 	if err != nil {
 		return false, b.scope.Failures.Fail(b.Lost)
@@ -73,19 +78,23 @@ func (b *Branch) RollbackCall(ctx context.Context) error { return b.rollbackToCa
 
 // RewindCalls rolls back the call at depth and all later calls. It releases the savepoint unless keepSavepoint is set.
 func (b *Branch) RewindCalls(ctx context.Context, depth int, keepSavepoint bool) error {
-	then := b.RestoreVariables() // a call that panicked or was cancelled has not restored them
+	then := b.RestoreVariables() // a call that panicked or was cancelled has left its user variables set
 	if !keepSavepoint {
 		then = append(then, "RELEASE "+callSavepoint(depth))
 	}
 	return b.rollbackToCall(ctx, depth, then...)
 }
 
+// rollbackToCall rolls back to the start of the call at depth, and then executes the given statements.
 func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) error {
 	b.CloseRows()
+
+	// Forget the local transactions, savepoints and pending cleanup that the rollback is about to undo.
 	b.PassTo(b.scope)
 	b.savepoint = absent
 	b.deferred = nil
 	b.shared = sharedReads{}
+
 	// The call may have written through a function or view, which the database remembers even after the rollback.
 	b.history = max(b.history, mayHaveWritten)
 	if b.Dialect.RollbackUndoesSettings {
@@ -102,6 +111,9 @@ func (s *Statement) checkReleasedLocks() error {
 	if !b.Dialect.RollbackReleasesLocks || !b.IsHeld() || !s.traits.Write {
 		return nil
 	}
+
+	// The scanner counts locking as writing, so a query that "writes" without containing DML is a locking read, such as
+	// SELECT FOR UPDATE. Tx.rollback uses these two flags to recognize a transaction that only locked rows.
 	if s.traits.Read && !s.traits.ContainsDML {
 		s.tx.lockingRead = true
 		return nil

@@ -6,7 +6,8 @@ package localtx
 
 import "context"
 
-// RollsBackAfter declares that End will be called automatically when ctx is done. Call it before the first statement.
+// RollsBackAfter tells the library that database/sql will roll back tx in the background when ctx is done, so that
+// AwaitCancelled can wait for that rollback. Call it before the transaction's first statement.
 func (tx *Tx) RollsBackAfter(ctx context.Context) {
 	turns := tx.scope.Turns
 	if ctx.Done() == nil || ctx.Done() == turns.ctx.Done() { // ctx cannot end before the request does
@@ -26,8 +27,11 @@ func (tx *Tx) signalEnded() {
 	}
 }
 
-// AwaitCancelled waits until all cancelled transactions have rolled back. To avoid deadlock, do not call it with the
-// request lock held, or for a cancelled transaction's own statement, which database/sql waits for before rolling back.
+// AwaitCancelled waits until all cancelled transactions have rolled back. It would deadlock in two situations:
+//
+//   - The goroutine holds the request lock (see turns.go), which the rollback needs.
+//   - The goroutine is executing a statement of the cancelled transaction. database/sql waits for that statement before
+//     it rolls back.
 func (t *Turns) AwaitCancelled() {
 	for tx, returned := range t.cancellable.Range {
 		if !tx.(*Tx).isCancelled() {

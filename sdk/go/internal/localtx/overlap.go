@@ -1,15 +1,20 @@
 package localtx
 
-// This file handles local transactions that are open at the same time in one request. They share the branch's
-// connection, so they do not block each other, and rolling back to one transaction's savepoint would undo the other's
-// work too. Only one of them at a time, called the current transaction, therefore has savepoints in the database.
+// This file handles local transactions that are open at the same time in one request. For example, a handler inserts an
+// order in transaction A and, before committing, looks up a price directly on the pool. That query is a second,
+// implicit transaction, B.
 //
-// Suppose that A is current, and B sends a statement:
+// Normally A and B would use separate connections, but inside a run they share the branch's connection, and rolling
+// back to A's savepoint would undo B's work too. Only one transaction at a time, called the current transaction,
+// therefore has savepoints in the database. If A is current and B sends a statement, there are three cases:
 //
-//   - If A has not written, it has nothing to roll back. It is suspended, and B becomes current.
-//   - If A has written and began on this goroutine, waiting would deadlock. A read runs "beside" A, meaning inside A's
-//     savepoint, where it sees A's writes. A write fails the run.
-//   - Otherwise, B waits for A to end. After the lock timeout, a read runs beside A, and a write fails with a conflict.
+//   - A has not written, so it has nothing to roll back. A is suspended: it gives up its savepoints until its next
+//     statement, and B becomes current.
+//   - A has written, and began on the goroutine that is now running B, as in the example. Waiting for A would deadlock.
+//     If B only reads, it runs inside A's savepoint, where it sees A's uncommitted writes. The code calls this reading
+//     "beside" A. If B writes, the run fails, because A's rollback would undo that write.
+//   - A has written, and began on another goroutine. B waits for A to end. If the wait times out, a read runs beside A,
+//     and a write fails with a conflict.
 
 import (
 	"context"
@@ -29,10 +34,11 @@ func Overlap(what string) *wire.Failure {
 		". They share one connection, so run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
 }
 
-// hasWritten reports whether the transaction has anything to roll back, asking the database if no write is known.
+// hasWritten reports whether the transaction has anything to roll back. Even a SELECT can write through a stored
+// function, so if no statement looked like a write, it asks the database.
 func (tx *Tx) hasWritten() (bool, error) {
 	b := tx.branch
-	if b.current != tx {
+	if b.current != tx { // a transaction that has written stays current until it ends
 		return false, nil
 	}
 
@@ -55,8 +61,9 @@ func (tx *Tx) otherWriter() (*Tx, error) {
 	return current, nil
 }
 
-// awaitWriter waits for any other open transaction that has written. If waiting is impossible or has timed out, it
-// returns that writer, and the statement must run beside it.
+// awaitWriter waits until no other local transaction has uncommitted writes, and then returns nil. If waiting would
+// deadlock, or if a read has waited too long, it returns the transaction that has written instead. The statement can
+// then only run beside that writer.
 func (s *Statement) awaitWriter() (*Tx, error) {
 	b := s.branch
 	for {
@@ -64,20 +71,25 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 		if writer == nil {
 			return nil, err
 		}
+
+		// A writer on this goroutine cannot end while we wait. An overdue writer has already made one statement wait
+		// for the full timeout, so further reads do not wait for it again.
 		if writer.goroutine == GoroutineID() || writer.overdue && s.canRunBeside() {
 			return writer, nil
 		}
 
 		writer.await(s.Ctx, b.scope.ConnectionTimeout())
 
-		// Check before touching the branch. If the request ended while we waited, the hold's next call may own it now.
+		// The request may have ended while we waited. Check that before touching the branch, because in a hold, the
+		// branch may already belong to the next call.
 		if err := s.tx.scope.Turns.MayContinue(s.Ctx); err != nil {
 			return nil, err
 		}
-		if err := b.MakeIdle(); err != nil {
+		if err := b.MakeIdle(); err != nil { // another goroutine may have left a result open on the connection
 			return nil, err
 		}
 
+		// If the writer is still current, the wait has timed out.
 		writer.overdue = b.current == writer
 		if writer.overdue && !s.canRunBeside() {
 			return nil, b.Fail(wire.Conflict(wire.LockTimeout, fmt.Errorf("local transactions of one request overlap: one has written and did not end within %v, while "+
@@ -87,25 +99,28 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 	}
 }
 
+// canRunBeside reports whether the statement appears to neither write nor change the session, so that nothing is lost
+// if the writer's rollback undoes it.
 func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
 
-// await releases the request lock, waits up to d for the transaction to end, and reacquires the lock.
+// await waits up to d for the transaction to end. It releases the request lock meanwhile, because only one of the
+// request's statements can hold that lock, and the transaction needs it to make progress.
 func (tx *Tx) await(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 
-	tx.scope.Turns.EndTurn()
+	tx.scope.Turns.EndTurn() // release the request lock
 	select {
 	case <-tx.ended:
 	case <-tx.scope.Failures.Failed():
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	tx.scope.Turns.turn <- struct{}{}
+	tx.scope.Turns.turn <- struct{}{} // reacquire the request lock
 }
 
-// becomeCurrent suspends the current transaction, which must not have written, and returns the SQL to start or resume
-// tx.
+// becomeCurrent makes tx the current transaction, and suspends the previous one, which must not have written. It
+// returns the SQL that sets the savepoint for tx, and reapplies anything that tx gave up when it was last suspended.
 func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	b := tx.branch
 	if b.current != nil {
@@ -119,8 +134,11 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	case !b.Dialect.ErrorAborts && tx.implicit:
 		// In MariaDB and MySQL, a single statement needs no savepoint, because an error undoes only that statement.
 	case !b.Dialect.NestsSavepoints:
+		// In MariaDB and MySQL, the new savepoint replaces the previous one with the same name.
 		statements = []string{"SAVEPOINT " + txSavepoint}
 	case b.savepoint != unused:
+		// In PostgreSQL, savepoints with the same name pile up, so release the previous one first. No SQL is needed if
+		// a savepoint was set in advance and is still unused.
 		statements = append(b.releaseTxSavepoint(), "SAVEPOINT "+txSavepoint)
 	}
 	b.savepoint = used
@@ -128,16 +146,23 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	return slices.Concat(statements, tx.resumeSettings(tx.ReadOnly), tx.resumeSavepoints()), nil
 }
 
+// suspend lets another transaction use the connection. It saves and reverts this transaction's SET LOCAL values, so
+// that the other transaction does not inherit a role or tenant.
 func (tx *Tx) suspend() error {
+	// Restart write detection, so that the other transaction's writes are not attributed to this one.
 	tx.Restart()
+
+	// On resuming, the settings are reapplied first and the application's savepoints are recreated afterwards. If the
+	// original order was SAVEPOINT and then SET LOCAL, rolling back to that savepoint would no longer undo the setting.
+	// Mark such savepoints as inexact, so that an attempt to roll back to one fails the run.
 	for i := range tx.nested {
 		tx.nested[i].inexact = tx.nested[i].settingChanges != tx.settings.changes
 	}
 	return tx.suspendSettings()
 }
 
-// resumeSavepoints recreates the application's savepoints. The transaction has not written, so their position is
-// unchanged.
+// resumeSavepoints returns the SQL that recreates the application's own savepoints after a suspension. A suspended
+// transaction has not written, so all of them can be set at the current position.
 func (tx *Tx) resumeSavepoints() (statements []string) {
 	for _, s := range tx.nested {
 		statements = append(statements, "SAVEPOINT "+s.name)
@@ -145,8 +170,9 @@ func (tx *Tx) resumeSavepoints() (statements []string) {
 	return statements
 }
 
-// readsBesideInSavepoint reports whether a read beside a writer runs in a read-only savepoint. If the database does not
-// support that, the library checks for writes afterwards.
+// readsBesideInSavepoint reports whether the database supports read-only savepoints, as PostgreSQL does. A read beside
+// a writer then runs in such a savepoint, which stops it from writing through a stored function. In MariaDB and MySQL,
+// the library checks for writes after the read instead.
 func (b *Branch) readsBesideInSavepoint() bool { return b.Dialect.SetReadOnly != "" }
 
 // beginBeside returns the SQL that lets a statement read while writer stays the current transaction.
@@ -156,12 +182,13 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 	switch {
 	case !s.canRunBeside():
 		return nil, b.scope.Failures.Fail(Overlap("one has written and is still open, and another wants to write"))
-	case writer.aborted:
+	case writer.aborted: // after an error, PostgreSQL rejects every statement until the writer rolls back
 		return nil, b.scope.Failures.Fail(Overlap("one has failed and is still open, and another wants to read"))
 	}
+
 	s.beside = true
 	if s.traits.Read {
-		writer.readsBeside++
+		writer.readsBeside++ // if the writer rolls back later, this was a dirty read, and the request must not succeed
 	}
 
 	if b.readsBesideInSavepoint() {
@@ -172,7 +199,9 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
 
-	// In this database, the reader's savepoint would replace a writer's savepoint with the same name.
+	// In MariaDB and MySQL, a read needs no setup. The statement may be a savepoint command, however, such as RELEASE
+	// SAVEPOINT, so create each savepoint that it names. That is impossible if the writer uses the same name, because
+	// the writer's savepoint would be replaced.
 	var statements []string
 	for _, own := range s.traits.Savepoints {
 		if lastNamed(writer.nested, own.Name) >= 0 {
@@ -183,11 +212,14 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 	return statements, nil
 }
 
+// hiddenWrite returns the failure for a statement that was allowed to run beside a writer because it looked like a
+// read, but then tried to write, for example through a stored function.
 func hiddenWrite() *wire.Failure {
 	return Overlap("one has written and is still open, and a query of another writes too")
 }
 
-// endBeside returns the connection to the writer. An error marks the branch as lost.
+// endBeside cleans up after a read beside a writer, so that the writer can continue. It returns no error: if its SQL
+// fails, the branch records the error and can no longer be prepared.
 func (s *Statement) endBeside() {
 	b := s.branch
 	tx := s.tx
@@ -199,18 +231,21 @@ func (s *Statement) endBeside() {
 
 	var statements []string
 	switch {
-	case tx.aborted:
-	case !tx.implicit:
+	case tx.aborted: // the read failed, so the database accepts nothing but the rollback below
+	case !tx.implicit: // the reader's transaction stays open, so save its settings for its next statement
 		_ = tx.suspend()
 	case b.TracksSettings:
+		// A single statement has no settings to save, but it may have called a function that changed the session. The
+		// rollback below would silently undo that change, and the Suspend routine raises an error if there is one.
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
+
 	if b.readsBesideInSavepoint() { // the savepoint was read-only, so this undoes nothing but settings
 		_ = b.Send(append(statements, "ROLLBACK TO SAVEPOINT "+besideSavepoint, "RELEASE SAVEPOINT "+besideSavepoint)...)
 	}
 }
 
-// otherReaders returns the open transactions whose reads a write of tx would make stale.
+// otherReaders returns the other open transactions that have read, and are not marked as stale yet.
 func (tx *Tx) otherReaders() (readers []*Tx) {
 	for _, other := range tx.branch.open {
 		if other != tx && other.read && !other.stale {
@@ -223,6 +258,10 @@ func (tx *Tx) otherReaders() (readers []*Tx) {
 // checkLostUpdate runs when the current transaction commits. Suppose that A reads a row, B updates it and commits, and
 // A then overwrites it. The database sees a single transaction, so it cannot detect the lost update. If the isolation
 // level promises to prevent lost updates, the library fails the run instead.
+//
+// The check has two halves. When B commits its write, A is marked as stale, because what A read may be out of date.
+// When the stale A commits a write, the run fails. The library does not track rows, so it assumes that both
+// transactions used the same ones.
 func (tx *Tx) checkLostUpdate() error {
 	readers := tx.otherReaders()
 	if !tx.stale && len(readers) == 0 {
@@ -241,6 +280,7 @@ func (tx *Tx) checkLostUpdate() error {
 				"which could be a lost update that the isolation level forbids"))
 		}
 	}
+
 	for _, reader := range readers {
 		reader.stale = true
 	}

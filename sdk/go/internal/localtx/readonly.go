@@ -10,18 +10,24 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
 )
 
+// mayChangeReadOnlyDefault reports whether a statement with these traits could change the session's read-only default.
+// In PostgreSQL, the statement must set default_transaction_read_only, or a setting whose name the SQL does not reveal.
+// In MariaDB and MySQL (where RollbackUndoesSettings is false), the library does not track settings by name, so any
+// change to the session counts.
 func mayChangeReadOnlyDefault(traits sqltext.Traits, d *branch.Dialect) bool {
 	named := slices.Contains(traits.SessionSettings, "default_transaction_read_only")
 	return traits.Session && (!d.RollbackUndoesSettings || named || traits.UnknownSetting || traits.UnknownSessionSetting)
 }
 
-// followsReadOnlyDefault reports whether the transaction's access mode must be taken from the session's default.
+// followsReadOnlyDefault reports whether the library must apply the session's default to this transaction. That is the
+// case if the default may have changed, and the transaction asked for neither READ ONLY nor READ WRITE.
 func (tx *Tx) followsReadOnlyDefault() bool {
 	return tx.branch.session.readOnlyMayDiffer && !tx.ReadOnly && !tx.readWrite
 }
 
 // inheritReadOnly looks up the session's read-only default before a transaction's first statement. It is needed only in
-// databases without read-only savepoints, where the library enforces the access mode.
+// MariaDB and MySQL, which have no read-only savepoints, so that the library must reject writes itself. For PostgreSQL,
+// see resumeSettings.
 func (tx *Tx) inheritReadOnly() error {
 	b := tx.branch
 	isFirstStatement := !tx.read && !tx.Wrote && b.current != tx
@@ -31,5 +37,5 @@ func (tx *Tx) inheritReadOnly() error {
 
 	value, err := b.Ask(b.Dialect.SelectReadOnlyDefault)
 	tx.ReadOnly = value == "1"
-	return b.LoseAfter(err)
+	return b.LoseAfter(err) // an error makes the branch unusable
 }

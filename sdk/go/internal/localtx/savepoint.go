@@ -25,18 +25,19 @@ var ErrTxAborted = errors.New("concordat: the transaction was rolled back, becau
 // txSavepoint marks the start of the current local transaction.
 const txSavepoint = "concordat_tx"
 
-// savepointState is the state of txSavepoint in a branch. It matters only if the dialect nests savepoints.
+// savepointState is the state of txSavepoint in a branch. It matters only in PostgreSQL, where savepoints with the same
+// name pile up unless they are released.
 type savepointState int
 
 const (
-	absent savepointState = iota
-	unused                // set in advance, and no statement has run in it yet
-	used                  // the next transaction must release it and set it again
+	absent savepointState = iota // the savepoint does not exist
+	unused                       // set in advance, and no statement has run in it yet
+	used                         // the next transaction must release it and set it again
 )
 
 // Tx is one of the application's local transactions. It is guarded by the request lock.
 type Tx struct {
-	scope  *Scope // the transaction's request, even after the branch has passed to a later one
+	scope  *Scope // the request that began it; in a hold, branch.scope moves on to later requests
 	branch *Branch
 
 	implicit  bool            // it wraps a single statement outside any explicit transaction
@@ -45,29 +46,34 @@ type Tx struct {
 	goroutine string          // the goroutine that began it
 	ended     chan struct{}   // closed when the application ends it
 	ctx       context.Context // rolls it back when cancelled; may be nil
-	start     savepoint
-	nested    []savepoint // the application's savepoints, such as GORM's and pgx's nested transactions
+	start     savepoint       // the point to which Rollback returns
+	nested    []savepoint     // the application's savepoints, such as GORM's and pgx's nested transactions
 
 	branch.Writes
-	sentWrite bool // a statement looked like a write
-	read      bool
-	aborted   bool // a statement has failed, and the database accepts only a rollback
-	settings  localSettings
+	sentWrite bool          // a statement looked like a write
+	read      bool          // it has sent a query
+	aborted   bool          // a statement has failed, and the database accepts only a rollback
+	settings  localSettings // its SET LOCAL values
 
 	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
 	changedRows bool // it sent any other kind of write; tracked only by checkReleasedLocks
 
-	stale       bool // another transaction committed a write after this one read
-	overdue     bool // another transaction has waited for it for the full lock timeout
-	readsBeside int  // the number of reads by other transactions that could see its writes
+	// These fields describe how the transaction has overlapped with others; see overlap.go.
+	//
+	// stale means that another transaction committed a write after this one read, so a write here could lose an update.
+	stale       bool
+	overdue     bool // another transaction has timed out waiting for this one to end
+	readsBeside int  // the number of reads by other transactions that could see this one's uncommitted writes
 }
 
-// savepoint is a point to which a transaction can roll back, with a snapshot of the transaction's counters.
+// savepoint is a point to which a transaction can roll back. It stores three counters as they were at that point, so
+// that a rollback can tell what has happened since.
 type savepoint struct {
 	name           string
 	effects        int // the number of the request's calls, payloads and callbacks
 	readsBeside    int // the number of reads by other transactions that could see this one's writes
 	settingChanges int // the number of statements that changed a setting
+
 	// inexact means that the transaction changed settings after this savepoint, and was then suspended. Rolling back to
 	// the recreated savepoint would not undo those changes.
 	inexact bool
@@ -86,6 +92,8 @@ func (scope *Scope) Begin(ctx context.Context, from Source, mode sqltext.Mode) (
 		if err != nil {
 			return err
 		}
+
+		// The branch's isolation level is already fixed, so it must be at least as strict as this transaction expects.
 		if err := b.RequireIsolation(mode.Isolation); err != nil {
 			return err
 		}
@@ -94,6 +102,7 @@ func (scope *Scope) Begin(ctx context.Context, from Source, mode sqltext.Mode) (
 				return err
 			}
 		}
+
 		if err := b.attach(ctx, from.Handle); err != nil {
 			return err
 		}
@@ -106,6 +115,7 @@ func (scope *Scope) Begin(ctx context.Context, from Source, mode sqltext.Mode) (
 	return tx, err
 }
 
+// mark returns a savepoint for the transaction's present state. It sends no SQL.
 func (tx *Tx) mark(name string) savepoint {
 	return savepoint{name: name, effects: tx.scope.Effects.Count(), readsBeside: tx.readsBeside, settingChanges: tx.settings.changes}
 }
@@ -137,7 +147,7 @@ func (tx *Tx) End(commit bool) error {
 // commit keeps the transaction's work for the global commit.
 func (tx *Tx) commit() error {
 	b := tx.branch
-	if tx.aborted {
+	if tx.aborted { // like PostgreSQL, turn a commit after an error into a rollback
 		if err := tx.rollback(); err != nil {
 			return err
 		}
@@ -159,7 +169,9 @@ func (tx *Tx) commit() error {
 	return nil
 }
 
-// needsReadOnlyCheck reports whether the write counters must confirm that no stored routine violated ReadOnly.
+// needsReadOnlyCheck reports whether the library must verify that a read-only transaction did not write. MariaDB and
+// MySQL cannot make a savepoint read-only, so a stored routine could write unnoticed. The library detects this by
+// comparing the session's write counters before and after the transaction.
 func (tx *Tx) needsReadOnlyCheck() bool {
 	return tx.ReadOnly && tx.branch.Dialect.CountsWrites
 }
@@ -177,15 +189,18 @@ func (tx *Tx) checkReadOnly() error {
 		"read-write", nil))
 }
 
+// rollback undoes the transaction's work, and leaves the rest of the branch intact.
 func (tx *Tx) rollback() error {
 	b := tx.branch
 	defer tx.leave()
 
+	// Handlers often run SELECT FOR UPDATE and end with a deferred Rollback, which releases the row locks. Record that,
+	// because the next call in a hold may rely on those locks (see checkReleasedLocks).
 	onlyLocked := tx.lockingRead && !tx.changedRows && !tx.aborted
 	b.releasedLocks = b.releasedLocks || onlyLocked
 
 	tx.rewind(tx.start)
-	if b.session.unknownSetter == tx {
+	if b.session.unknownSetter == tx { // the rollback undoes a SET LOCAL that the library could not have reverted
 		b.session.unknownSetter = nil
 	}
 	if b.current != tx { // only the current transaction can have written
@@ -194,6 +209,7 @@ func (tx *Tx) rollback() error {
 	return b.Send("ROLLBACK TO SAVEPOINT " + txSavepoint)
 }
 
+// leave removes the transaction from the branch's open transactions.
 func (tx *Tx) leave() {
 	b := tx.branch
 	if b.current == tx {
@@ -202,9 +218,11 @@ func (tx *Tx) leave() {
 	b.open = slices.DeleteFunc(b.open, func(other *Tx) bool { return other == tx })
 }
 
-// rewind records the consequences that a rollback cannot undo: calls, callbacks, and reads by other transactions.
+// rewind accounts for what happened after the savepoint and cannot be undone by the database. Calls and callbacks are
+// marked as rolled back, which the request checks before it prepares. If another transaction may have read the writes
+// that are being undone, the request can no longer succeed.
 func (tx *Tx) rewind(to savepoint) {
-	// Read-only transactions routinely end with a rollback, so it does not indicate a failure.
+	// Read-only transactions routinely end with a rollback, which does not mean that their calls should be undone.
 	if !tx.ReadOnly && !tx.implicit {
 		tx.scope.Effects.RollBack(to.effects, tx.goroutine)
 	}
@@ -213,8 +231,8 @@ func (tx *Tx) rewind(to savepoint) {
 	}
 }
 
-// countWriter counts the transaction on its first apparent write. In PostgreSQL, its savepoint then becomes a
-// subtransaction that other sessions must look up.
+// countWriter counts the local transactions that write, once each. In PostgreSQL, each of them is a subtransaction, and
+// too many subtransactions slow down other sessions. At that limit, the request is flagged to log a warning.
 func (tx *Tx) countWriter() {
 	if tx.sentWrite {
 		return
@@ -249,6 +267,7 @@ func (b *Branch) releaseTxSavepoint() (statements []string) {
 	return statements
 }
 
+// lastNamed returns the index of the most recent savepoint with this name, or -1.
 func lastNamed(savepoints []savepoint, name string) int {
 	for i, s := range slices.Backward(savepoints) {
 		if s.name == name {
@@ -266,14 +285,14 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 		switch i := lastNamed(nested, s.Name); {
 		case s.Action == sqltext.Set:
 			nested = append(nested, tx.mark(s.Name))
-		case i < 0 && tx.branch.Dialect.NestsSavepoints: // the database reports the unknown name
-		case i < 0: // the database could find an earlier transaction's savepoint, and undo committed work
+		case i < 0 && tx.branch.Dialect.NestsSavepoints: // unknown name, which PostgreSQL reports itself
+		case i < 0: // unknown name, which in MariaDB or MySQL could match an earlier transaction's savepoint
 			return nil, fmt.Errorf("concordat: savepoint %s does not exist in this transaction", s.Name)
 		case s.Action == sqltext.Release:
 			nested = nested[:i]
 		case nested[i].inexact:
 			return nil, tx.scope.Failures.Fail(Overlap("one rolls back a setting from before another's statement"))
-		default:
+		default: // ROLLBACK TO
 			tx.rewind(nested[i])
 			nested = nested[:i+1]
 		}

@@ -19,8 +19,8 @@ type Handle struct {
 	// AcquiredWith is the context with which the connection was acquired. If nil, the context of its first use applies.
 	AcquiredWith context.Context
 
-	attached bool
-	changes  int // the value of sessionState.changes when this handle last used the session
+	attached bool // whether the handle has been used; see attach
+	changes  int  // the value of sessionState.changes when this handle last used the session
 
 	changedSession, released atomic.Bool
 }
@@ -31,7 +31,8 @@ func (h *Handle) Release() { h.released.Store(true) }
 // ChangedSession reports whether a statement on this handle has changed the state of the session.
 func (h *Handle) ChangedSession() bool { return h.changedSession.Load() }
 
-// routing returns the context from which the pool's hooks would have selected a tenant for this connection.
+// routing returns ctx with the values of the context that acquired the connection. A pool's hooks may select a tenant
+// from those values. Inside a run, the real connection is acquired later, but the hooks must see the same values.
 func (h *Handle) routing(ctx context.Context) context.Context {
 	if h.AcquiredWith == nil {
 		return ctx
@@ -42,22 +43,29 @@ func (h *Handle) routing(ctx context.Context) context.Context {
 // sessionState tracks changes to a branch's session, such as its role or schema, so that they cannot leak from one
 // handle or transaction to another.
 type sessionState struct {
-	changes       int
-	changedBy     *Handle // the handle that made the latest change in this request, or nil
-	unknownSetter *Tx     // a transaction whose SET LOCAL has an unknown name and cannot be reverted
-	unrestorable  bool    // a change cannot be reverted at the end of a held call
+	changes   int     // the number of statements that have changed the session
+	changedBy *Handle // the handle that made the latest change in this request, or nil
+
+	// unknownSetter is the transaction that changed a local setting whose name the SQL does not reveal, as with
+	// set_config and a computed name. The library cannot revert that setting for the next transaction. It may be nil.
+	unknownSetter *Tx
+
+	// unrestorable means that the library cannot revert some change, so no further call in the hold may use the branch.
+	unrestorable bool
 
 	readOnlyMayDiffer bool // the read-only default may have changed since the branch began
 }
 
 func (s *sessionState) changed() bool { return s.changes > 0 }
 
-// resetIsPending reports whether the application still holds the connection on which it has changed the session.
+// resetIsPending reports whether the application still holds the connection on which it changed the session.
+// Applications reset their changes before they release a connection, so until then the change is presumably in effect.
 func (s *sessionState) resetIsPending() bool {
 	return s.changedBy != nil && !s.changedBy.released.Load()
 }
 
-// attach connects a handle to the branch's session on first use, in place of a fresh connection from the pool.
+// attach runs on a handle's first use, at the point where the application would normally get a fresh connection. It
+// accepts the session's present state as the handle's starting state, and checks that the tenant is the same.
 func (b *Branch) attach(ctx context.Context, h *Handle) error {
 	if h.attached {
 		return nil
@@ -69,6 +77,8 @@ func (b *Branch) attach(ctx context.Context, h *Handle) error {
 
 // use records a statement, and returns a failure if it would inherit another handle's or transaction's session state.
 func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failure {
+	// Another handle has either changed the session since h last used it, or made a change earlier and not yet reset
+	// it.
 	if h.changes != s.changes || s.resetIsPending() && s.changedBy != h {
 		return Overlap("one has changed the state of the session, which the other would inherit")
 	}
@@ -87,6 +97,8 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failu
 	if traits.UnknownSetting {
 		s.unknownSetter = tx
 	}
+
+	// The library can restore only settings whose names it knows, and it tracks names only in PostgreSQL.
 	if traits.UnknownSetting || traits.UnknownSessionSetting || traits.Session && !tx.branch.Dialect.RollbackUndoesSettings {
 		s.unrestorable = true
 	}

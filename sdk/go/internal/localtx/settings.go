@@ -6,15 +6,19 @@ import "encoding/hex"
 // and PostgreSQL keeps those values, so the next local transaction would inherit a tenant or role. The library
 // therefore calls stored routines to save and restore the previous values.
 //
-// A stored function can also change a setting without the SQL showing it. To detect this, the routines compare the
-// settings listed in the concordat.setting table. A branch skips the routines if that table is empty and no statement
-// changes a setting; see Branch.TracksSettings.
+// A stored function can also change a setting without the SQL showing it. An administrator lists such settings in the
+// concordat.setting table, and the routines check them for changes. A branch skips the routines if that table is empty
+// and no statement changes a setting; see Branch.TracksSettings.
+//
+// If two local transactions are open at once, they alternate on the connection (see overlap.go). The inactive one is
+// suspended: its values are saved and reverted, and then reapplied when it resumes.
 type localSettings struct {
 	suspended string // the transaction's values, hex-encoded, while another transaction uses the connection
-	changes   int
+	changes   int    // the number of statements in the transaction that have changed a setting
 }
 
-// saveSettings returns the SQL that must precede a change of these settings.
+// saveSettings returns the SQL that records the present values of settings before a statement changes them. local and
+// session name the settings that the statement changes for the transaction and for the session.
 func (tx *Tx) saveSettings(local, session []string) []string {
 	// Session-level changes need to be saved only in a hold, where another call may follow.
 	needed := len(local) > 0 || len(session) > 0 && tx.branch.IsHeld()
@@ -26,9 +30,10 @@ func (tx *Tx) saveSettings(local, session []string) []string {
 	return []string{tx.branch.Dialect.Settings.Save(local, session)}
 }
 
-// keepSettings records that a statement changed these session settings, so that the change is not mistaken for a hidden
-// one made by a function. This applies even if the branch does not track settings, because role and search_path are
-// always checked. An error marks the branch as lost.
+// keepSettings tells the stored routines that the application deliberately changed these session settings. Otherwise,
+// they would take a new value for a hidden change by a function, and fail the run. This is needed even if
+// TracksSettings is false, because role and search_path are checked before every prepare. If the SQL fails, the branch
+// becomes unusable.
 func (tx *Tx) keepSettings(session []string) {
 	b := tx.branch
 	if len(session) == 0 || tx.aborted || b.Dialect.Settings == nil {
@@ -36,14 +41,15 @@ func (tx *Tx) keepSettings(session []string) {
 	}
 
 	keep := b.Dialect.Settings.Keep(session)
-	if tx.implicit {
+	if tx.implicit { // a single statement's transaction is over, so this can share the next round trip
 		b.deferred = append(b.deferred, keep)
 	} else {
 		_ = b.Send(keep) // send it now, since the next statement may call a function that changes them again
 	}
 }
 
-// resumeSettings returns the SQL that applies the transaction's settings inside a new savepoint.
+// resumeSettings returns the SQL to send after the savepoint with which a transaction starts or resumes. It reapplies
+// any suspended settings, and makes the savepoint read-only if readOnly or the session's default requires that.
 func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	d := tx.branch.Dialect
 	if tx.settings.suspended != "" {
@@ -52,7 +58,7 @@ func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	}
 
 	switch {
-	case d.SetReadOnly == "":
+	case d.SetReadOnly == "": // the database has no read-only savepoints
 	case readOnly:
 		statements = append(statements, d.SetReadOnly)
 	case tx.followsReadOnlyDefault():
@@ -76,8 +82,9 @@ func (tx *Tx) suspendSettings() error {
 	return b.LoseAfter(err)
 }
 
-// endSettings reverts the settings of a committing transaction. The SQL is deferred until the next savepoint or the
-// prepare. For queries that share a savepoint, closeSharedReads does this instead.
+// endSettings reverts the SET LOCAL values of a committing transaction. To save a round trip, the SQL is sent with the
+// next savepoint or the prepare. Consecutive queries that share one savepoint (see sharedreads.go) skip this, and have
+// their settings checked once when that savepoint is released.
 func (tx *Tx) endSettings() {
 	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())

@@ -5,8 +5,10 @@ package localtx
 // (queries with no visible side effects) outside local transactions therefore share one savepoint, until the branch
 // first writes.
 //
-// If one read fails, the rollback also undoes the earlier reads. That is harmless unless one had a hidden write, for
-// example through a view. The database can detect this case, because the branch had not written before.
+// If one read fails, rolling back to the shared savepoint also undoes the earlier reads. That is harmless unless one of
+// them wrote without its SQL showing it, for example through a view that calls a function. After such a rollback, the
+// library therefore asks PostgreSQL whether the branch has ever written. The branch had not written before these reads,
+// so a yes means that a write was undone, and the run fails.
 
 import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -28,12 +30,14 @@ type sharedReads struct {
 	open  bool // the last read succeeded, so the next may share the savepoint
 }
 
-// mayShare reports whether the statement is a read that may share a savepoint.
+// mayShare reports whether the statement is a plain read outside a local transaction, in a database that can tell
+// whether the branch has ever written.
 func (s *Statement) mayShare() bool {
 	return s.traits.PlainRead && s.tx.implicit && s.branch.Dialect.SelectHasEverWritten != ""
 }
 
-// enterSavepoint makes the statement's transaction current, and returns the SQL that sets up its savepoint.
+// enterSavepoint gives the connection to the statement's transaction, and returns the SQL that sets its savepoint. It
+// returns no SQL if the statement can share the previous read's savepoint.
 func (s *Statement) enterSavepoint() (statements []string, err error) {
 	b := s.branch
 	joins := s.mayShare() && b.shared.open
@@ -50,12 +54,12 @@ func (s *Statement) enterSavepoint() (statements []string, err error) {
 	}
 
 	if s.mayShare() {
-		b.shared = sharedReads{count: b.shared.count + 1}
+		b.shared = sharedReads{count: b.shared.count + 1} // open stays false until this read has succeeded
 	}
 	return statements, nil
 }
 
-// askHistory asks the database whether the branch has ever written. An error marks the branch as lost.
+// askHistory asks the database whether the branch has ever written. An error makes the branch unusable.
 func (b *Branch) askHistory() error {
 	answer, err := b.Ask(b.Dialect.SelectHasEverWritten)
 	b.history = hasWritten
@@ -65,9 +69,11 @@ func (b *Branch) askHistory() error {
 	return b.LoseAfter(err)
 }
 
-// noteInHistory updates the branch's write history for a statement that is about to be sent. A read inside a local
-// transaction counts as a possible write. Otherwise, an application that followed the advice in endSharedRead's error,
-// and moved a query with side effects into its own transaction, could still get that error.
+// noteInHistory updates the branch's write history for a statement that is about to be sent.
+//
+// Any statement that cannot share a savepoint counts as a possible write, even a plain read inside a local transaction.
+// If such a read wrote through a view and went unrecorded, endSharedRead would later blame the write on the shared
+// reads, and fail the run for no reason.
 func (s *Statement) noteInHistory() {
 	switch b := s.branch; {
 	case s.traits.Write:
@@ -86,6 +92,7 @@ func (s *Statement) endSharedRead() {
 		return
 	}
 
+	// The read failed, so roll back. If that undoes earlier reads too, check that none of them wrote.
 	undoesOthers := b.shared.count > 1
 	b.shared = sharedReads{}
 	if s.tx.rollback() != nil || !undoesOthers || b.askHistory() != nil {
@@ -97,7 +104,9 @@ func (s *Statement) endSharedRead() {
 	}
 }
 
-// closeSharedReads returns the SQL to send after releasing the savepoint. It checks the settings once for all reads.
+// closeSharedReads ends the sharing, and returns the SQL to send after the savepoint is released. A view can change a
+// setting as well as write. After a single read, the settings are restored as after any local transaction. After
+// several, a change is an error, because the later reads may have run with the wrong setting.
 func (b *Branch) closeSharedReads() []string {
 	count := b.shared.count
 	b.shared = sharedReads{}

@@ -1,9 +1,12 @@
 package localtx
 
 // At REPEATABLE READ, the default in MariaDB and MySQL, the first nonlocking read establishes the snapshot for the
-// whole branch. A later local transaction expects a fresh snapshot, however: if it locks a row and then reads, it must
-// see what the previous lock holder committed. The library cannot tell whether the code relies on this, so the
-// application must declare an isolation level.
+// whole branch, whereas the application expects each local transaction to get a fresh one.
+//
+// For example, a handler reads a user's profile. It then begins a transaction, locks an account, and sums the account's
+// entries. Inside a branch, the sum would use the snapshot from the profile query, and miss entries that the previous
+// lock holder committed. The library cannot tell whether the code relies on a fresh snapshot, so the application must
+// declare a level: READ COMMITTED for fresh data, or REPEATABLE READ to accept the shared snapshot.
 
 import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
@@ -16,6 +19,8 @@ func (s *Statement) checkSnapshot() error {
 		return nil
 	}
 
+	// There is no snapshot yet. A nonlocking read establishes one, and so may a statement such as CALL, whose procedure
+	// could read. DML and locking reads do not count.
 	if b.firstReader == nil {
 		plainRead := !traits.Write
 		call := !traits.Read && !traits.DML
@@ -24,10 +29,14 @@ func (s *Statement) checkSnapshot() error {
 		}
 		return nil
 	}
+
+	// The snapshot may be used by the transaction that established it, by single statements outside a transaction, and
+	// by any transaction if the application has declared REPEATABLE READ.
 	if tx == b.firstReader || tx.implicit || b.scope.Isolation() == "REPEATABLE READ" {
 		return nil
 	}
 
+	// The problem exists only if the branch is actually running at REPEATABLE READ.
 	if level, err := b.Isolation(); err != nil || level != "REPEATABLE READ" {
 		return err
 	}

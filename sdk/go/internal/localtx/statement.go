@@ -42,10 +42,10 @@ type Statement struct {
 
 	branch  *Branch
 	tx      *Tx
-	traits  sqltext.Traits
-	nested  []savepoint // the savepoints that tx will have if the statement succeeds
-	beside  bool        // it runs inside another transaction's savepoint; see overlap.go
-	ownWait bool        // the application expects a lock timeout
+	traits  sqltext.Traits // what the SQL text shows that the statement may do
+	nested  []savepoint    // the savepoints that tx will have if the statement succeeds
+	beside  bool           // it runs inside another transaction's savepoint; see overlap.go
+	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
 
 	cancel func()
 	err    error
@@ -55,14 +55,17 @@ type Statement struct {
 // Do readies the request's branch for the application's statements, and calls send to execute them. It never returns
 // driver.ErrBadConn, so database/sql does not retry them.
 func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, send func(*Statement) error) error {
-	if from.Handle == nil {
+	if from.Handle == nil { // a statement on the pool acts like a connection that is released right away
 		from.Handle = &Handle{}
 		from.Handle.Release()
 	}
+
+	// Let database/sql finish rolling back any transactions whose contexts were cancelled; see cancel.go.
 	if !from.Tx.isCancelled() {
 		scope.Turns.AwaitCancelled()
 	}
 
+	// InTurn holds the request lock, so that only one statement at a time uses the connection.
 	return scope.Turns.InTurn(ctx, func() error {
 		s := &Statement{tx: from.Tx}
 		s.Ctx, s.cancel = scope.Turns.join(ctx)
@@ -73,6 +76,8 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 
 		b := s.branch
 		b.last = s
+
+		// Record a failure in advance, in case send panics. End replaces it with the real result.
 		s.err = errors.New("it panicked")
 		s.unseen.Store(true)
 		err := send(s)
@@ -83,7 +88,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 
 		switch {
 		case branch.IsBadConn(err):
-			return b.LoseAfter(err)
+			return b.LoseAfter(err) // mark the branch as unusable, and hide ErrBadConn
 		case s.beside && scope.Failures.Failure() != nil: // the failure is more informative than the database's error
 			return scope.Failures.Failure()
 		}
@@ -91,7 +96,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 	})
 }
 
-// start makes the branch ready for a statement.
+// start finds or begins the branch, checks that the statement can run there, and sends any SQL that must precede it.
 func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error {
 	b, err := scope.Branch(from.Handle.routing(s.Ctx), from.Pool, "")
 	if err != nil {
@@ -103,18 +108,24 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	s.branch = b
 	s.Conn = b.Conn
 	s.traits = sqltext.Analyze(b.Dialect.Syntax, batch...)
+
+	// The library cannot see what the application does with a raw connection, so assume that it changes settings.
 	if len(batch) == 1 && batch[0].Text == Raw[0].Text {
 		s.traits.Session = true
 		s.traits.UnknownSessionSetting = true
 		s.traits.UnknownSetting = b.Dialect.RollbackUndoesSettings && !s.tx.implicit // SET LOCAL needs a transaction
 	}
 
+	// Reject SQL that cannot work in a branch, or that writes in a read-only transaction.
 	if err := s.tx.inheritReadOnly(); err != nil {
 		return err
 	}
 	if err := s.checkText(batch); err != nil {
 		return err
 	}
+
+	// Wait while another local transaction has uncommitted writes. If writer is not nil, waiting did not help, and the
+	// statement must run inside that transaction's savepoint (see overlap.go).
 	writer, err := s.awaitWriter()
 	if err != nil {
 		return err
@@ -122,22 +133,28 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	if err := s.tx.checkOpen(); err != nil {
 		return err
 	}
+
+	// Make sure that the statement does not inherit a tenant or setting from another of the application's connections.
 	if err := b.attach(s.Ctx, from.Handle); err != nil {
 		return err
 	}
 	if f := b.session.use(from.Handle, s.tx, s.traits); f != nil {
 		return b.scope.Failures.Fail(f)
 	}
+
 	if s.nested, err = s.tx.planSavepoints(s.traits.Savepoints); err != nil {
 		return err
 	}
 
+	// Make sure that it does not rely on row locks that an earlier call lost, or on an outdated snapshot.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}
 	if err := s.checkSnapshot(); err != nil {
 		return err
 	}
+
+	// The statement is allowed. Set its savepoint, and make any advisory locks last until the global commit.
 	if err := s.enter(writer); err != nil {
 		return err
 	}
@@ -171,7 +188,7 @@ func (s *Statement) enter(writer *Tx) (err error) {
 
 	var statements []string
 	switch {
-	case b.current == tx:
+	case b.current == tx: // the savepoint is already in place
 	case tx.aborted:
 		// An earlier statement of this transaction failed while running inside another transaction's savepoint. It was
 		// rolled back at once, so the database would not reject this statement as it normally does after an error.
@@ -188,12 +205,14 @@ func (s *Statement) enter(writer *Tx) (err error) {
 	return b.Send(append(statements, tx.saveSettings(s.traits.LocalSettings, s.traits.SessionSettings)...)...)
 }
 
-// record notes what the statement is about to do.
+// record notes what the statement is about to do. The library later uses this to decide whether the transaction has
+// anything to roll back, and whether the branch needs a prepare.
 func (s *Statement) record() error {
 	b := s.branch
 	tx := s.tx
 	traits := s.traits
 
+	// NOWAIT applies to one statement, but a lock timeout that is changed with SET applies to later statements too.
 	s.ownWait = traits.OwnWait || b.ownWait
 	if traits.Session || len(traits.LocalSettings) > 0 {
 		b.ownWait = s.ownWait
@@ -206,6 +225,8 @@ func (s *Statement) record() error {
 	s.noteInHistory()
 
 	if traits.Write {
+		// In a read-only transaction, a statement such as CALL may or may not really write. Take a baseline of the
+		// session's write counters, so that the commit can tell.
 		if tx.needsReadOnlyCheck() {
 			if err := b.BeforeRead(&tx.Writes); err != nil {
 				return err
@@ -218,7 +239,10 @@ func (s *Statement) record() error {
 		tx.countWriter()
 		return nil
 	}
-	// No other transaction is open and writes are allowed, so only the request as a whole needs write detection.
+
+	// The statement looks like a read, but may write through a stored function. BeforeRead takes the baseline for
+	// detecting that. A single statement needs no baseline of its own if it is allowed to write and no other
+	// transaction is open, because only the request as a whole will be checked.
 	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone {
 		return b.BeforeRead(nil)
 	}
@@ -233,8 +257,10 @@ func (s *Statement) End(err error, seen bool) {
 	s.unseen.Store(err != nil && !seen)
 
 	b := s.branch
+
+	// Errors such as deadlocks fail the whole run. Others, such as constraint violations, are left to the application.
 	switch f := b.FailureOf(branch.Final(err)); {
-	case f != nil && f.Conflict == wire.LockTimeout && s.ownWait:
+	case f != nil && f.Conflict == wire.LockTimeout && s.ownWait: // the application asked for this timeout
 	case f != nil:
 		_ = b.Fail(f)
 	case s.beside && branch.IsWriteInReadOnly(err):
@@ -277,6 +303,9 @@ func (b *Branch) CompleteStatement() {
 		if s.unseen.Load() {
 			b.unseen = append(b.unseen, s)
 		}
+
+		// A failed statement may have written before it failed, so assume that it did. The exception is a read inside
+		// another transaction's savepoint, which endBeside checks separately.
 		tx.Wrote = !s.beside
 		b.statementFailed = true
 		b.history = max(b.history, mayHaveWritten)
@@ -284,15 +313,17 @@ func (b *Branch) CompleteStatement() {
 	default:
 		b.RanDML = b.RanDML || s.traits.DML
 		tx.nested = s.nested
-		tx.aborted = tx.aborted && len(s.traits.Savepoints) == 0 // only ROLLBACK TO can have succeeded
+
+		// In an aborted transaction, the only savepoint command that can succeed is ROLLBACK TO, which recovers it.
+		tx.aborted = tx.aborted && len(s.traits.Savepoints) == 0
 		tx.keepSettings(s.traits.SessionSettings)
 	}
 
 	switch {
-	case b.Lost != nil:
+	case b.Lost != nil: // the branch is unusable, so there is nothing to clean up
 	case s.beside:
 		s.endBeside()
-	case s.mayShare():
+	case s.mayShare(): // a query that may share its savepoint with the next one; see sharedreads.go
 		s.endSharedRead()
 	case tx.implicit:
 		_ = tx.commit() // rolls back if the statement aborted the transaction

@@ -25,11 +25,13 @@ type Turns struct {
 	admitted   sync.WaitGroup // the statements that are running or waiting for the lock
 	statements atomic.Int32   // the number of those statements
 
-	cancellable sync.Map // maps each open cancellable *Tx to a channel that is closed when its End returns
+	// cancellable contains the open local transactions that database/sql rolls back if their context is cancelled. It
+	// maps each *Tx to a channel that is closed once the transaction has ended; see cancel.go.
+	cancellable sync.Map
 
 	mu     sync.Mutex
-	ending bool // new work is rejected
-	ended  bool // work that was already admitted is rejected too
+	ending bool // first stage: new work is rejected
+	ended  bool // second stage: work that was already admitted is rejected too
 }
 
 // NewTurns returns the Turns for a request in the given transaction. The request ends no later than ctx.
@@ -65,11 +67,12 @@ func (t *Turns) interruption() error {
 	return t.refusal(t.ended)
 }
 
-// refusal returns why work is rejected, or nil. The caller must hold mu.
+// refusal returns why work is rejected, or nil. tooLate says whether the request has ended as far as this work is
+// concerned: pass t.ending for new work, and t.ended for admitted work. The caller must hold mu.
 func (t *Turns) refusal(tooLate bool) error {
 	cause := t.ctx.Err()
 	if failure := t.failures.Failure(); failure != nil {
-		failure = failure.ForLaterWork()
+		failure = failure.ForLaterWork() // hide a conflict's database error, so that the handler does not retry locally
 		if !tooLate {
 			return failure
 		}
@@ -98,7 +101,7 @@ func (t *Turns) InTurn(ctx context.Context, f func() error) error {
 	select {
 	case t.turn <- struct{}{}:
 		defer t.EndTurn()
-	case <-ctx.Done():
+	case <-ctx.Done(): // the lock was not acquired, and MayContinue returns an error
 	}
 	if err := t.MayContinue(ctx); err != nil {
 		return err
@@ -142,8 +145,8 @@ func (t *Turns) AwaitStatements() {
 	t.admitted.Wait()
 }
 
-// End rejects all further work, and acquires the request lock once the running statement returns. Call EndTurn
-// afterwards.
+// End enters the second stage, in which all work is rejected. It waits for the running statement, and returns with the
+// request lock held, so that the branches can be prepared or rolled back. Call EndTurn to release the lock.
 func (t *Turns) End() {
 	t.mu.Lock()
 	t.ending = true
@@ -153,7 +156,8 @@ func (t *Turns) End() {
 	t.turn <- struct{}{}
 }
 
-// UnlessEnded is like IfActive, but for recording the results of admitted work. It reports whether it called f.
+// UnlessEnded calls f unless End has been called, and reports whether it did. Unlike IfActive, it still works after a
+// failure and during the first stage, so that work in progress can record its result. f must not block.
 func (t *Turns) UnlessEnded(f func()) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -19,13 +19,14 @@ import (
 // the same branch. When the request ends, its branches are prepared or rolled back in parallel. If the service keeps
 // its branches open between calls, they belong to the hold, and the request only borrows them.
 
-// Branches holds a request's database transactions, one branch per pool. The exported methods are safe for concurrent
-// use. Methods that access list or hold require the request lock; see localtx.Turns.
+// Branches contains a request's database transactions, one branch per pool. The exported methods are safe for
+// concurrent use. Methods that access list or hold require the request lock, which makes the request's statements run
+// one at a time. Turns.InTurn calls a function with that lock held.
 type Branches struct {
 	scope     *localtx.Scope
-	effects   *Effects
-	test      bool // test mode: the branches are ordinary transactions
-	inService bool // the request is a service's handler, not the caller's function
+	effects   *Effects // the request's record of calls, callbacks and receipts
+	test      bool     // test mode: the branches are ordinary transactions
+	inService bool     // the request is a service's handler, not the caller's function
 
 	// These fields are guarded by the request lock.
 	list []*localtx.Branch
@@ -33,9 +34,9 @@ type Branches struct {
 
 	mu          sync.Mutex
 	isolation   string // the level declared by the route or transaction function
-	independent bool
-	usedPool    bool
-	usedSeveral bool
+	independent bool   // Independent has been called
+	usedPool    bool   // the request has asked at least one pool for a branch
+	usedSeveral bool   // the request has asked more than one pool for a branch
 }
 
 func newBranches(scope *branch.Scope, turns *localtx.Turns, effects *Effects, config Config) *Branches {
@@ -49,7 +50,9 @@ func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext
 	return bs.scope.Begin(ctx, from, mode)
 }
 
-// Do executes application statements; see localtx.Scope.Do.
+// Do executes the application's statements in the request's branch; see localtx.Scope.Do. If ctx belongs to a different
+// request, the application has shared a connection between requests. The statements would commit with the wrong
+// transaction, so Do fails the request in ctx instead.
 func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
 	if other := From(ctx); other != nil && other.Branches != bs {
 		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction of another request or run; "+
@@ -58,12 +61,15 @@ func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext
 	return bs.scope.Do(ctx, from, batch, send)
 }
 
-// get implements localtx.Scope.Branch.
+// get returns the request's branch in p, ready for the next statement. On the first use of p, it begins a branch or
+// borrows one from the hold. It implements localtx.Scope.Branch.
 func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (b *localtx.Branch, err error) {
 	if b := bs.find(p); b != nil {
 		return b, b.MakeIdle()
 	}
 
+	// The run may already hold locks or connections if this is a service, if it has another branch, or if it has made a
+	// call (Exposed). A long wait for the pool could then deadlock, so MayBlockOthers limits the wait.
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
 	bs.usedPool = true
@@ -92,6 +98,7 @@ func (bs *Branches) find(p *branch.Pool) *localtx.Branch {
 	return nil
 }
 
+// isEmpty reports whether neither this request nor an earlier call in its hold has begun a branch.
 func (bs *Branches) isEmpty() bool {
 	return len(bs.list) == 0 && (bs.hold == nil || !bs.hold.HasBranches())
 }
@@ -181,13 +188,15 @@ func (bs *Branches) endWork() (lost *wire.Failure) {
 	return lost
 }
 
+// prepare prepares all branches in parallel, and records their receipts.
 func (bs *Branches) prepare() error {
 	return bs.each(max(bs.scope.Remaining(), branch.StepTimeout), func(b *localtx.Branch, ctx context.Context) error {
 		err := b.Prepare(ctx)
 		bs.effects.addOwnBranch(b.Branch)
 
-		// Roll back immediately to avoid a deadlock. Our other branches are being checked for serializability, and that
-		// check may be waiting for another run, which in turn is waiting for this branch.
+		// Roll back a failed branch without waiting for the others. In a serializable run, preparing branch B can wait
+		// for a concurrent run, which may in turn be waiting for our failed branch A. Keeping A open until B is
+		// prepared would then deadlock.
 		if err != nil && bs.scope.Serializable {
 			b.Rollback(ctx)
 		}
@@ -228,6 +237,7 @@ func (bs *Branches) rollback() {
 	}
 }
 
+// leaveHold returns the borrowed branches to the hold, and unlocks the hold for the next call.
 func (bs *Branches) leaveHold() {
 	bs.hold.Leave()
 	bs.hold = nil

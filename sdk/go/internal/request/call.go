@@ -23,18 +23,18 @@ import (
 // Calls sends a request's calls to other services, and collects their receipts and tickets. It is safe for concurrent
 // use.
 type Calls struct {
-	Log wire.CallLog
+	Log wire.CallLog // the calls made so far, for diagnostics
 
-	sender    hold.Sender
-	turns     *localtx.Turns
-	effects   *Effects
-	usedPool  func() bool
-	test      bool // test mode: calls carry no header
-	inService bool // the request is a service's handler, not the caller's function
+	sender    hold.Sender    // what is needed to sign a call, and where to record failures
+	turns     *localtx.Turns // rejects new calls once the request has failed or ended
+	effects   *Effects       // stores the result of each call until the request ends
+	usedPool  func() bool    // reports whether the request has used a database itself
+	test      bool           // test mode: calls carry no header
+	inService bool           // the request is a service's handler, not the caller's function
 
-	remotes    hold.Remotes
+	remotes    hold.Remotes  // the run's holds in other services, and their tickets
 	sendLock   chan struct{} // a lock that serializes the calls if the run uses holds
-	inProgress atomic.Int32
+	inProgress atomic.Int32  // the number of calls whose results have not been recorded yet
 
 	unconfirmed atomic.Bool // a service did not confirm serializability; see serializable.go
 }
@@ -95,6 +95,8 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		return cs.sender.Failures.Fail(f)
 	}
 
+	// Register the call before sending it. From now on, a service may have a branch of this run even if no response
+	// arrives, which is what Exposed records.
 	e := &effect{}
 	begin := func(sum *Summary) {
 		sum.Exposed = true
@@ -104,7 +106,10 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		return err
 	}
 
-	cs.effects.setUndelivered(c.Redirects, nil) // the redirects were followed after all, so this call's result decides
+	// Each request in a redirect chain is a separate call here, but the application sees only the last result. The
+	// adapter assumed that the HTTP client had rejected the preceding redirects, and this call proves otherwise. If
+	// this call fails, the work of the whole chain is discarded.
+	cs.effects.setUndelivered(c.Redirects, nil)
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
 		if hadWork := cs.effects.failRedirects(c.Redirects); hadWork && cs.sender.Serializable {
@@ -131,7 +136,8 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 	return nil
 }
 
-// send returns the status of the response, or 0 if there is none.
+// send transmits a call, validates the response header, and stores the result in e. It returns the status of the
+// response, or 0 if there is none.
 func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err error) {
 	if cs.sender.Holding { // each call needs the previous call's tickets
 		select {
@@ -145,6 +151,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 		}
 	}
 
+	// An Exchange signs the call, and resends it if it reaches a busy replica or one that does not own the hold.
 	tickets := cs.remotes.Known()
 	logEnd := cs.Log.Begin(c.Host)
 	reply, response, err := hold.Exchange{
@@ -158,6 +165,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 		return 0, err
 	}
 
+	// Note an outage, so that the console does not attribute a resulting rollback to the application.
 	if noResponse := reply.Status == 0 && !errors.Is(ctx.Err(), context.Canceled); noResponse || reply.IsOutage() {
 		cs.sender.Failures.MarkUnavailable()
 	}
@@ -193,10 +201,10 @@ func (cs *Calls) fail(f *wire.Failure, reply wire.Reply, reason string) error {
 
 // callResult is what a call adds to the run.
 type callResult struct {
-	header   string // the raw receipts header
+	header   string // the raw receipts header, which also identifies the response
 	receipts []string
 	tickets  wire.Tickets
-	readOnly bool
+	readOnly bool // the call added no writes to the holds that its tickets identify
 }
 
 // readResponse returns what a response adds to the run, or the failure that it causes.
@@ -221,7 +229,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 		return callResult{tickets: response.Tickets, readOnly: true}, nil
 	case !wire.Succeeded(status): // the application sees a failure, so nothing of this call may commit
 		return callResult{}, nil
-	case wire.Moved(status) && unsigned:
+	case wire.Moved(status) && unsigned: // a router redirected the call before any handler ran
 		return callResult{}, nil
 	}
 
@@ -240,6 +248,8 @@ func (cs *Calls) secondCallAdvice(participant string, response wire.Response) st
 		return advice
 	}
 
+	// Prefer the service's explanation if the cause may be invisible from here: a hold was requested but not used, or
+	// the service is not a "leaf", meaning that it may have made calls of its own or used several pools.
 	if serviceKnowsMore := cs.sender.Holding || !response.Leaf; serviceKnowsMore && response.Reason != "" {
 		return "A service reports: " + response.Reason
 	}
@@ -264,7 +274,10 @@ func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
 // an isolation level that prevents lost updates, but in database transactions that have since ended.
 func (cs *Calls) ProtectedReads() []string { return cs.sender.Reads.Participants() }
 
-// writeAfterProtectedRead returns a failure if the run has read and written one database in two transactions.
+// writeAfterProtectedRead returns a failure if the run has written to one of the participants in ProtectedReads.
+//
+// For example, one call reads a balance of 100 at REPEATABLE READ, and a second call sets it to 90. A deposit made
+// between the calls would be lost. The database cannot notice, because it saw two separate transactions.
 func (cs *Calls) writeAfterProtectedRead() *wire.Failure {
 	sum := cs.effects.Summary()
 	for _, participant := range cs.ProtectedReads() {

@@ -21,6 +21,8 @@ func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false)
 // AfterRollback registers f to run if the run or an enclosing local transaction rolls back.
 func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true) }
 
+// addCallback registers f together with the current goroutine, which Effects.RollBack uses to check that the callback
+// belongs to the local transaction being rolled back.
 func (es *Effects) addCallback(f func(), onRollback bool) error {
 	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
 }
@@ -32,7 +34,8 @@ func (es *Effects) inheritCallbacks(callbacks []hold.Callback) {
 	es.inherited = callbacks
 }
 
-// awaitsOutcome reports whether e is a callback that may still run.
+// awaitsOutcome reports whether e is a callback that may still run. An AfterCommit callback can no longer run once its
+// local transaction has rolled back.
 func (e *effect) awaitsOutcome() bool { return e.callback != nil && (e.onRollback || !e.rolledBack) }
 
 func (es *Effects) hasCallbacks() bool {
@@ -59,7 +62,8 @@ func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
 	return callbacks
 }
 
-// runIfOutcomeMatches calls the callback if it matches the outcome. A local rollback counts even if the run committed.
+// runIfOutcomeMatches calls an AfterCommit callback if its work committed, and an AfterRollback callback if its work
+// was undone. Work in a local transaction that rolled back is undone even if the run committed.
 func (e *effect) runIfOutcomeMatches(committed bool) {
 	if undone := !committed || e.rolledBack; undone == e.onRollback {
 		e.callback()

@@ -21,7 +21,9 @@ type key struct{}
 // outside marks work that the application keeps out of any run.
 type outside struct{}
 
-// ordinary marks an incoming request without a transaction.
+// ordinary marks an incoming request without a transaction. Its handler may use wrapped pools with the request's
+// context, except while the handler is inside Client.Transaction. At that point, a statement with the request's context
+// was almost certainly meant to use the transaction's context.
 type ordinary struct {
 	runs atomic.Int32 // the number of runs that the handler currently has in progress
 }

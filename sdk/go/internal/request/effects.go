@@ -11,48 +11,62 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Suppose that a handler begins a local transaction, calls a service that writes, and then rolls back. The rollback
-// undoes the handler's own statements, but the service's prepared branch would still commit with the run. The same
-// happens if a service succeeds but its response never reaches the application. This file records enough about each
-// call, payload and callback to detect such cases before the request prepares.
+// An effect is something that a request does outside its own database transactions: it calls a service, adds a payload,
+// or registers an AfterCommit or AfterRollback callback. The library records each effect, because in two situations a
+// commit would include work that the application believes to be undone:
+//
+//   - A handler begins a local transaction, calls a service that writes, and then rolls back. The rollback undoes the
+//     handler's own statements, but not the service's prepared branch.
+//   - A service succeeds and the library accepts its receipts, but the response body breaks off. The application sees
+//     an error and may repeat the call, although the first call's work is going to commit.
+//
+// Before the request prepares, Request.check looks for both situations and fails the run if it finds one.
 
 // Effects records the work of a request that rolling back to a savepoint cannot undo: calls, payloads and callbacks. It
 // is safe for concurrent use.
 type Effects struct {
-	turns    *localtx.Turns
-	failures *wire.Failures
+	turns    *localtx.Turns // knows whether the request still accepts work
+	failures *wire.Failures // records why the request cannot commit
 
 	mu        sync.Mutex
-	list      []*effect
-	inherited []hold.Callback // from the earlier calls of a hold
+	list      []*effect       // in the order in which they were added
+	inherited []hold.Callback // the callbacks of earlier calls, if this request prepares a hold
 	sum       Summary
 }
 
-// Summary is what a request has done so far.
+// Summary lists the work that a request contributes to the commit.
 type Summary struct {
-	Receipts []string // the receipts returned by its calls
-	Own      []string // the receipts of its own prepared branches
-	Payloads []wire.Payload
-	Exposed  bool // it made a call or tried to prepare, so a rollback may need the cluster's help
+	Receipts []string       // the receipts returned by the services that the request called
+	Own      []string       // the receipts of the request's own prepared branches
+	Payloads []wire.Payload // the payloads added with AddBranch
 
+	// Exposed means that the run may have a branch that this process cannot roll back, because the request has made a
+	// call or sent a prepare. A caller that abandons such a run must tell the cluster, so that the agents roll back
+	// those branches without waiting for the timeout.
+	Exposed bool
+
+	// OnePhase is the outcome of a one-phase commit, or the zero value if none was attempted.
 	OnePhase branch.OnePhaseOutcome
 }
 
 // An effect is a call, payload or callback. It is guarded by Effects.mu.
 type effect struct {
-	hasWork    bool // it includes work that commits with the run
+	hasWork    bool // the effect is a payload, or a call that left work to commit in a service
 	rolledBack bool // an enclosing local transaction or savepoint was rolled back
 
-	result      callResult // set for calls only
+	result      callResult // the receipts and other contents of a call's response header
 	undelivered error      // why the application did not receive the call's response, or nil
 
-	callback   func()
+	callback   func() // nil for a call or payload
 	onRollback bool   // the callback comes from AfterRollback
 	goroutine  string // the goroutine that registered the callback
 }
 
+// survivesLocalRollback reports whether the effect's work would commit although the application rolled back the local
+// transaction around it.
 func (e *effect) survivesLocalRollback() bool { return e.hasWork && e.rolledBack }
 
+// commitsDespiteError reports whether a call's work would commit although the application saw the call fail.
 func (e *effect) commitsDespiteError() bool { return e.hasWork && e.undelivered != nil }
 
 // Summary returns what the request has done so far.
@@ -62,11 +76,15 @@ func (es *Effects) Summary() Summary {
 	return es.sum
 }
 
-// add records an effect if the request still accepts work. If note is not nil, it updates the summary atomically.
+// add records an effect, or returns an error if the request has failed or ended. If note is not nil, it is called under
+// the same lock to update the summary.
 //
-// A context does not identify the enclosing local transaction, and a transaction may span goroutines. An effect is
-// therefore attributed to all open transactions. At worst, this fails a run that could have committed.
+// The library cannot tell which local transaction an effect belongs to, because a context does not identify one and a
+// transaction may span goroutines. The effect is therefore attributed to every local transaction that is open. At
+// worst, this fails a run that could have committed.
 func (es *Effects) add(e *effect, note func(*Summary)) error {
+	// database/sql rolls back a cancelled transaction in the background. Wait for such rollbacks, so that the effect is
+	// not attributed to a transaction that the application already considers finished.
 	es.turns.AwaitCancelled()
 	return es.turns.IfActive(func() error {
 		es.mu.Lock()
@@ -96,8 +114,9 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	// A failed one-phase commit leaves no branch behind. Set Exposed anyway, so that the caller tells the cluster about
-	// the abandoned run. That alerts the leader that this database may be refusing branches (F3).
+	// A failed one-phase commit leaves nothing to roll back, but the cluster should still hear about it. The database
+	// may be refusing all branches because it has restarted or failed over, and the caller's message prompts the leader
+	// to check.
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
@@ -111,25 +130,31 @@ func (es *Effects) addResult(e *effect, result callResult) {
 	defer es.mu.Unlock()
 
 	e.result = result
+
+	// A service that keeps its branch open in a hold returns a ticket, a token for that hold, instead of a receipt.
+	// Such a call has work to commit too, unless the service marked it as read-only.
 	e.hasWork = len(result.receipts) > 0 || len(result.tickets) > 0 && !result.readOnly
 	es.sum.Receipts = wire.Union(es.sum.Receipts, result.receipts)
 }
 
-// Count implements localtx.Effects.
+// Count returns the number of effects so far. A local transaction or savepoint saves this number when it begins, and
+// passes it to RollBack if it is rolled back.
 func (es *Effects) Count() int {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 	return len(es.list)
 }
 
-// RollBack implements localtx.Effects.
+// RollBack marks the effects from the given index onward as belonging to a local transaction that has rolled back.
+// goroutine identifies the goroutine that began that transaction.
 func (es *Effects) RollBack(from int, goroutine string) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
 	for _, e := range es.list[from:] {
-		// We cannot tell whether another goroutine's callback belongs to this transaction, so it is unsafe either to
-		// run it or to discard it.
+		// A callback from another goroutine may be part of this transaction, or may be unrelated work that happened at
+		// the same time. Running it could announce a change that was undone, and discarding it could lose a valid one,
+		// so the request must not succeed.
 		if e.callback != nil && !e.rolledBack && e.goroutine != goroutine {
 			es.failures.ForbidSuccess(localtx.Overlap("one was rolled back after another goroutine had called AfterCommit or AfterRollback"))
 		}
@@ -137,9 +162,11 @@ func (es *Effects) RollBack(from int, goroutine string) {
 	}
 }
 
-// failRedirects discards the work of the earlier requests in a redirect chain when the final request fails. The
-// application sees a single failed call, so none of it may commit. headers contains the redirects' receipts headers.
-// The result reports whether there was any such work.
+// failRedirects discards the work of a redirect chain whose final request has failed, and reports whether there was
+// any. headers contains the Concordat-Receipts header of each redirect response.
+//
+// For example, POST /orders creates an order and redirects to GET /orders/7, which fails. The application sees a single
+// failed call, so the order must not commit.
 func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -149,10 +176,15 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 			continue
 		}
 
+		// A prepared branch is discarded by forgetting its receipt: the cluster commits only the receipts that the
+		// caller submits, and the agent rolls back any other branch.
 		hadWork = true
 		e.hasWork = len(e.result.tickets) > 0
 		es.sum.Receipts = slices.DeleteFunc(slices.Clone(es.sum.Receipts), func(receipt string) bool { return slices.Contains(e.result.receipts, receipt) })
-		if e.hasWork { // held work cannot be discarded, since other calls may already depend on it
+
+		// Work in a hold shares its database transaction with other calls, which may already depend on it. It cannot be
+		// discarded separately, so the request must not succeed.
+		if e.hasWork {
 			es.failures.ForbidSuccess(wire.RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
 				"return the error, or do not follow the redirect", nil))
 		}
@@ -160,7 +192,8 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	return hadWork
 }
 
-// setUndelivered records why the application did not receive the responses with these headers. A nil cause clears it.
+// setUndelivered records that the application received the error cause instead of one or more responses, which are
+// identified by their Concordat-Receipts headers. A nil cause clears an earlier error.
 func (es *Effects) setUndelivered(headers []string, cause error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -186,6 +219,7 @@ func (es *Effects) any(matches func(*effect) bool) bool {
 	return slices.ContainsFunc(es.list, matches)
 }
 
+// callsHaveWritten reports whether any call or payload has left work that would commit with the run.
 func (es *Effects) callsHaveWritten() bool {
 	return es.any(func(e *effect) bool { return e.hasWork })
 }

@@ -19,12 +19,17 @@ import (
 // MaxReceipts is the maximum number of branches in a run.
 const MaxReceipts = 64
 
-// Prepare ends the request's work and prepares its branches. After an error, unprepared branches are rolled back. If
-// Config.OnePhase applies, Prepare commits instead, and Summary.OnePhase takes precedence over the returned error.
+// Prepare ends the request's work and prepares its branches. After an error, unprepared branches are rolled back.
+//
+// If the run qualifies for a one-phase commit, Prepare commits instead. That commit may have taken effect even if
+// Prepare returns an error, so check Summary.OnePhase first.
 func (r *Request) Prepare() error { return r.finish(r.prepare) }
 
-// finish ends a successful request's work. If the work may commit, it calls keep to prepare or hold it.
+// finish ends a request whose handler or function has succeeded. If the work may commit, finish calls keep, which
+// either prepares the branches or leaves them open in a hold. Otherwise it rolls back.
 func (r *Request) finish(keep func() error) error {
+	// Let statements on other goroutines finish. Turns.End then rejects all further work and acquires the request lock,
+	// which guards the branches, and Turns.EndTurn releases that lock.
 	r.scope.Turns.AwaitStatements()
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
@@ -45,14 +50,15 @@ func (r *Request) finish(keep func() error) error {
 
 // check returns why the request must not be prepared, or nil.
 func (r *Request) check() error {
-	lost := r.Branches.endWork()
+	lost := r.Branches.endWork() // not nil if a branch is unusable, for example after losing its connection
+
 	// Read this before the failures and effects. Once no call is in progress, all calls have recorded their results.
 	callInProgress := r.Calls.inProgress.Load() > 0
-	unnoticed := r.Effects.unnoticedCall()
+	unnoticed := r.Effects.unnoticedCall() // not nil if a call returned an error although its work would commit
 
 	var f *wire.Failure
 	earlier := r.Failures.Failure()
-	veto := r.Failures.Veto()
+	veto := r.Failures.Veto() // a failure that applies only if the application reports success, as it just has
 	switch {
 	case earlier != nil:
 		return earlier
@@ -87,13 +93,15 @@ func (r *Request) checkBranchCount() error {
 	return nil
 }
 
-// mayCommitInOnePhase reports whether all of the run's work is in a single local branch (L16). Serializable runs never
-// qualify, because only a prepared branch can be checked for serializability across databases.
+// mayCommitInOnePhase reports whether the caller allows a one-phase commit, and the run consists of a single branch
+// with no calls (Exposed) or payloads (L16). Serializable runs never qualify, because only a prepared branch can be
+// checked for serializability across databases.
 func (r *Request) mayCommitInOnePhase() bool {
 	sum := r.Effects.Summary()
 	return r.config.OnePhase && !r.IsSerializable() && len(r.Branches.list) == 1 && !sum.Exposed && len(sum.Payloads) == 0
 }
 
+// prepare prepares the holds that the request began in other services, and then the request's own branches.
 func (r *Request) prepare() error {
 	if r.mayCommitInOnePhase() {
 		return r.Branches.commitOnePhase()
@@ -102,11 +110,12 @@ func (r *Request) prepare() error {
 	if err := r.Calls.prepareRemoteHolds(); err != nil {
 		return err
 	}
-	if err := r.checkBranchCount(); err != nil {
+	if err := r.checkBranchCount(); err != nil { // the holds have just added their receipts
 		return err
 	}
 
-	// To run its callbacks, a service polls one branch for the outcome, so that branch must write a marker.
+	// To run its callbacks, a service polls one branch for the outcome. Watched ensures that this branch is prepared
+	// and writes a marker, even if it only read.
 	if r.config.inService() && r.Effects.hasCallbacks() {
 		r.Branches.branchToPoll().Watched = true
 	}
@@ -114,7 +123,8 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// Repeat the check for lost updates, now that we know which databases the request itself wrote to.
+	// A database that one call read and another branch wrote could lose an update. This was checked after each call,
+	// but only now do we know which databases the request itself wrote to.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}
@@ -128,6 +138,7 @@ func (r *Request) Rollback() {
 	r.rollback()
 }
 
+// rollback rolls back the request's unprepared branches, and the holds that it began in other services.
 func (r *Request) rollback() {
 	r.Branches.rollback()
 	hold.DropAll(r.Calls.remotes.Take(), 0)

@@ -14,8 +14,8 @@ import (
 // net, the library records which goroutines are executing a run, and rejects work on those goroutines whose context
 // carries no run.
 
-// claims maps each goroutine that is running a handler or transaction function to its *Request. claimCount is the
-// number of active claims.
+// claims maps the id of each goroutine that is running a handler or transaction function to its *Request. claimCount
+// counts the active claims, so that CheckLostContext can return quickly if there are none.
 var (
 	claims     sync.Map
 	claimCount atomic.Int32
@@ -29,6 +29,8 @@ func (r *Request) ClaimGoroutine() (release func()) {
 
 	return func() {
 		claimCount.Add(-1)
+
+		// If this run began inside another run on the same goroutine, give the goroutine back to the outer run.
 		if nested && outer.(*Request).Active() {
 			claims.CompareAndSwap(id, r, outer)
 		} else {
@@ -46,6 +48,8 @@ func CheckLostContext(ctx context.Context) error {
 	if claimCount.Load() == 0 || IsOutside(ctx) {
 		return nil
 	}
+
+	// The context belongs to an incoming request that has no transaction, and whose handler has not begun one.
 	if handler, ok := ctx.Value(key{}).(*ordinary); ok && handler.runs.Load() == 0 {
 		return nil
 	}

@@ -18,6 +18,9 @@ import (
 // enterHold attaches a new request to its hold, if it needs one. After an error, the handler must not run.
 func (in *Incoming) enterHold(holder *hold.Holder) error {
 	r := in.request
+
+	// Admit decides whether to use a hold. If it declines although the caller asked for one, a second call to this
+	// service will fail, and SecondCallAdvice gives the reason for that error message.
 	admission, f := holder.Admit(r.config.Run)
 	if f != nil {
 		return r.Failures.Fail(f)
@@ -28,9 +31,13 @@ func (in *Incoming) enterHold(holder *hold.Holder) error {
 	if !admission.Holding {
 		return nil
 	}
+
+	// Make the handler's own calls ask for holds too, and pass on the run's tickets.
 	r.Calls.sender.Holding = true
 	r.Calls.remotes.Inherit(admission.Tickets)
 
+	// Lock the hold for this request. Enter can return a hold together with an error. The hold is recorded in that case
+	// too, so that it is unlocked when the request ends.
 	return r.scope.Turns.InTurn(r.Context(), func() error {
 		h, err := holder.Enter(r.config.Run, r.scope.Scope, r.cancel)
 		if h == nil {
@@ -47,6 +54,8 @@ func (in *Incoming) enterHold(holder *hold.Holder) error {
 
 // keepCall adds the work of a successful request to its hold.
 func (in *Incoming) keepCall() error {
+	// If an earlier call lost its row locks, a write in this call could lose an update. Ordinary writes were already
+	// rejected when they were sent, but a write inside a stored function can only be detected now.
 	for _, b := range in.request.Branches.list {
 		if err := b.CheckHiddenWrite(); err != nil {
 			return err
@@ -60,12 +69,14 @@ func (in *Incoming) keepCall() error {
 	return in.addStep(readOnly)
 }
 
-// keepFailedCall adds a failed request to its hold, without its writes and callbacks. The caller may rely on what the
-// request read, for example by sending a POST after a GET returned 404, so both must share a database transaction.
+// keepFailedCall undoes the writes of a failed request, but keeps its database transactions open in the hold.
+//
+// For example, a GET returns 404, and the caller reacts with a POST that creates the row. The POST relies on what the
+// GET read, and the database can isolate the two from concurrent changes only if they share a transaction.
 func (in *Incoming) keepFailedCall() error {
 	r := in.request
 	for _, b := range r.Branches.list {
-		b.CloseRows() // may reveal a conflict
+		b.CloseRows() // reading the rest of an open result may reveal a conflict
 	}
 	if f := r.Failures.Failure(); f != nil {
 		return f
@@ -84,6 +95,9 @@ func (in *Incoming) keepFailedCall() error {
 	if r.Effects.callsHaveWritten() {
 		// Without the tickets, those services' reads cannot be checked for serializability either.
 		r.Calls.unconfirmed.Store(true)
+
+		// Clear the tickets, and roll back the holds that this request began. Each service replies with the databases
+		// that it had read. If a reply is missing, a later write could lose an update unnoticed, so the run fails.
 		r.Calls.remotes.SetReturned()
 		hold.DropAll(r.Calls.remotes.Take(), r.Remaining())
 		if f := r.scope.Reads.Failure(); f != nil {
@@ -91,12 +105,15 @@ func (in *Incoming) keepFailedCall() error {
 		}
 	}
 
+	// Run the request's AfterRollback callbacks, and record it as a read-only step.
 	rolledBack(r.ID, r.Effects.TakeCallbacks())
 	r.Effects.forgetCalls()
 	return in.addStep(true)
 }
 
-// addStep ends the request's use of its hold, and sets the tickets for the response.
+// addStep records the request as a step of its hold, and unlocks the hold. The request's callbacks, and the holds that
+// it began in other services, stay with the step until the hold ends. The tickets for the response are stored in
+// in.kept.
 func (in *Incoming) addStep(readOnly bool) error {
 	r := in.request
 	if err := r.Branches.hold.EndCall(); err != nil {
@@ -115,7 +132,10 @@ func (in *Incoming) addStep(readOnly bool) error {
 func (in *Incoming) onlyRead() (bool, error) {
 	r := in.request
 	wrote := r.Effects.hasCallbacks()
-	for _, b := range r.Branches.list { // check every branch, because each needs the answer for its prepare
+
+	// Do not stop at the first branch that wrote. MayHaveWritten also saves its answer in the branch, where it later
+	// determines whether the branch needs a prepare.
+	for _, b := range r.Branches.list {
 		mayHaveWritten, err := b.MayHaveWritten()
 		if err != nil {
 			return false, r.Failures.Fail(b.Lost)
@@ -133,7 +153,7 @@ func (in *Incoming) takeOverHold() {
 	r.Branches.leaveHold()
 
 	r.Branches.list = branches
-	r.Calls.remotes.SetReturned(done)
+	r.Calls.remotes.SetReturned(done) // the ticket that tells the caller that this hold is prepared
 	r.Calls.remotes.Add(work.Remotes...)
 	r.Effects.inheritCallbacks(work.Callbacks)
 }

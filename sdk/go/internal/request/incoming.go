@@ -24,16 +24,16 @@ type Incoming struct {
 	request      *Request
 	service      string // the service's name; may be empty
 	method, path string
-	route        *routeEntry
-	pattern      string
+	route        *routeEntry   // the configured route that the request matched
+	pattern      string        // the URL pattern that the framework's router matched; may be empty
 	failure      *wire.Failure // the run's failure before Finish was called, or nil
 
-	kept     keptCall
-	readOnly bool // whether the request had nothing to commit; see wasReadOnly
+	kept     keptCall // set by Finish if the work stays open in a hold
+	readOnly bool     // whether the request had nothing to commit; see wasReadOnly
 
-	releaseGoroutine func()                                       // may be nil
-	endSpan          func(attributes map[string]any, failed bool) // set to nil after it is called
-	succeeded        bool
+	releaseGoroutine func()                                       // undoes Request.ClaimGoroutine; may be nil
+	endSpan          func(attributes map[string]any, failed bool) // ends the trace span; nil afterwards
+	succeeded        bool                                         // the result to record in the span
 }
 
 // Finish ends the request's work, and prepares or holds it for the commit if the status is below 400.
@@ -51,6 +51,7 @@ func (in *Incoming) Finish(status int) Answer {
 	return *newAnswer(status, receipts, err)
 }
 
+// shouldWork reports whether the request's method or route suggests that the handler writes.
 func (in *Incoming) shouldWork() bool {
 	writingMethods := []string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}
 	return in.route.Incoming == Require || slices.Contains(writingMethods, in.method)
@@ -66,7 +67,7 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 	}
 	r.scope.Turns.AwaitStatements()
 
-	if r.Branches.hasUsedPool() || r.Effects.Summary().Exposed {
+	if r.Branches.hasUsedPool() || r.Effects.Summary().Exposed { // Exposed means that the handler made a call
 		return false
 	}
 	if HasWrapped.Load() {
@@ -96,7 +97,11 @@ func (in *Incoming) warnOfNoWork() {
 		in.method, in.path, in.request.ID)
 }
 
-// Withdraw rolls back the work that Finish prepared or held. status is the response's actual status.
+// Withdraw rolls back the work that Finish prepared or held, for frameworks that reveal a handler's error only after
+// Finish. status is the status that the framework is actually going to send.
+//
+// An error status tells the caller that the work was undone, so the run can continue. A successful status would hide
+// the rollback, so the whole run fails, unless there was nothing to undo.
 func (in *Incoming) Withdraw(status int) Answer {
 	if status >= http.StatusBadRequest || in.wasReadOnly() {
 		return Answer{Status: status, Receipts: in.withdraw(in.failure)}

@@ -13,7 +13,11 @@ import (
 // hold, instead of a receipt. Before the run can commit, each hold must be prepared with one more request, sent as
 // OPTIONS to the URL of the first call. The request that made that first call is responsible for sending it.
 
-// noteNewHold records how to reach the service if the call began a hold there. A service lists its own ticket first.
+// noteNewHold checks whether a call began a new hold in the service that it reached. If so, it saves the call's address
+// and headers for the request that will end the hold.
+//
+// A service lists its own ticket first, so the hold is new if the first ticket names a service for which this request
+// had no ticket yet.
 func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets) {
 	if len(returned) == 0 {
 		return
@@ -23,12 +27,16 @@ func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets)
 	}
 
 	begun := hold.NewRemote(ctx, &cs.sender, returned[0], c.Header, c.EndHold)
-	if !cs.turns.UnlessEnded(func() { cs.remotes.Add(begun) }) { // the request ended before this response arrived
+
+	// If the request ended before this response arrived, it will never prepare the hold, so roll the hold back.
+	if !cs.turns.UnlessEnded(func() { cs.remotes.Add(begun) }) {
 		go hold.DropAll([]*hold.Remote{begun}, 0)
 	}
 }
 
 // prepareRemoteHolds prepares the holds that this request began, and collects their receipts.
+//
+// If one hold fails, that hold and the remaining ones are rolled back.
 func (cs *Calls) prepareRemoteHolds() error {
 	holds := cs.remotes.Take()
 	for i, h := range holds {
@@ -38,7 +46,9 @@ func (cs *Calls) prepareRemoteHolds() error {
 		}
 	}
 
-	if cs.inService { // a service's remaining tickets belong to holds that other requests must end
+	// Only the caller can verify that every hold in the run is prepared. A service also knows tickets for holds that
+	// other requests began, and those may be prepared later.
+	if cs.inService {
 		return nil
 	}
 	if f := cs.remotes.CheckDone(); f != nil {
@@ -47,16 +57,18 @@ func (cs *Calls) prepareRemoteHolds() error {
 	return nil
 }
 
+// prepareRemote asks one service to prepare its hold, and records the receipts. Any other result fails the run, because
+// the application has already seen the hold's calls succeed.
 func (cs *Calls) prepareRemote(h *hold.Remote) error {
 	reply, response, err := h.Prepare(&cs.sender, cs.remotes.Known())
 	result, failure := cs.readResponse(reply, response)
 	unsigned := response.Value == ""
 
 	switch {
-	case errors.As(err, &failure):
+	case errors.As(err, &failure): // the library gave up resending the request
 	case cs.sender.Ctx.Err() != nil:
 		return cs.sender.Ctx.Err()
-	case !unsigned && failure != nil:
+	case !unsigned && failure != nil: // the service's signed header reports a failure or is malformed
 	case reply.Status == 0, reply.Status >= http.StatusInternalServerError:
 		failure = wire.HoldLost("the service "+h.Name()+" has not answered the request to prepare its work", nil)
 	case unsigned, !wire.Succeeded(reply.Status):
@@ -66,6 +78,7 @@ func (cs *Calls) prepareRemote(h *hold.Remote) error {
 	case cs.sender.Serializable && !response.Serializable:
 		failure = wire.RollbackOnly("the service "+h.Name()+" has prepared its work without confirming that it is serializable; upgrade its library", nil)
 	default:
+		// The hold is prepared. Also record the databases in which it only read, for the lost update check.
 		cs.sender.Reads.Add(response.Reads)
 		failure = cs.addResult(result, &effect{})
 	}

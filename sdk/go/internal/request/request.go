@@ -31,7 +31,7 @@ type Config struct {
 
 // A Request is the work of one handler, or of one run of the caller's function. It is safe for concurrent use.
 type Request struct {
-	ID, Run string
+	ID, Run string // the ids of the transaction and of this run
 
 	Branches *Branches
 	Calls    *Calls
@@ -39,10 +39,10 @@ type Request struct {
 	Failures *wire.Failures
 
 	config   Config
-	scope    *localtx.Scope // the lower layers' view of this request
+	scope    *localtx.Scope // the part of the request that packages branch, localtx and hold use
 	deadline deadline
-	cancel   func()
-	unwatch  func() bool
+	cancel   func()      // cancels the request's context
+	unwatch  func() bool // stops the automatic rollback that follows the cancellation of the context
 }
 
 // Start begins a request, which must be closed.
@@ -52,6 +52,9 @@ func Start(ctx context.Context, config Config) *Request {
 
 	r.deadline.at = time.Now().Add(config.Run.Timeout)
 	ctx, r.cancel = context.WithDeadline(context.WithValue(ctx, key{}, r), r.deadline.at)
+
+	// A handler whose own request has no transaction is beginning one. Count the run while it lasts, so that pools can
+	// reject statements that use the handler's context by mistake (see ForPool).
 	if inOrdinaryRequest {
 		handler.runs.Add(1)
 		cancel := r.cancel
@@ -63,10 +66,14 @@ func Start(ctx context.Context, config Config) *Request {
 		SecondCallAdvice: wire.AdviceHold, InCaller: !config.inService(), Serializable: config.Run.Serializable,
 		Failures: r.Failures, Reads: &branch.ProtectedReads{WriteMayFollow: r.writeMayFollow},
 	}
+
+	// If the run uses one database twice, the error normally recommends a hold. That advice is useless if the run
+	// already asks for holds.
 	if config.Run.Hold {
 		scope.SecondCallAdvice = wire.AdviceRepeatedOrShared
 	}
 
+	// Turns makes the request's statements run one at a time, and rejects work once the request has ended.
 	turns := localtx.NewTurns(ctx, r.ID, r.Failures)
 	r.Effects = &Effects{turns: turns, failures: r.Failures}
 	r.Branches = newBranches(scope, turns, r.Effects, config)
@@ -80,9 +87,11 @@ func Start(ctx context.Context, config Config) *Request {
 
 func (c Config) inService() bool { return c.Incoming != nil }
 
-// writeMayFollow reports whether the caller could still base a write on this request's reads. If so, the response must
-// list the databases that were read, so that the caller can detect a lost update. A serializable run needs no such
-// list, because it cannot commit at all if a branch ends without being prepared.
+// writeMayFollow reports whether this request's caller could still base a write on what the request has read. If so,
+// the response must list the databases that were read, so that the caller can detect a lost update.
+//
+// No write can follow if the run has failed, or if this request only ends a hold (Run.End). A serializable run needs no
+// list either, because it cannot commit at all if a branch ends without being prepared.
 func (r *Request) writeMayFollow() bool {
 	return r.config.inService() && r.config.Run.End == "" && !r.Failures.RunHasFailed() && !r.IsSerializable()
 }

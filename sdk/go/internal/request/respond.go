@@ -11,15 +11,21 @@ import (
 )
 
 // When a handler returns, the service ends its work and describes the result in the signed Concordat-Receipts header.
-// After a success, the header lists the receipts of the prepared branches. If the branches are held open for later
-// calls, it lists tickets instead, which are tokens that identify the holds. After an error status, the handler's
-// writes are rolled back, and the header says whether only this call or the whole run has failed.
+// There are four possible results:
+//
+//   - The handler succeeded, and its branches are prepared. The header lists their receipts.
+//   - The branches stay open in a hold for the run's next call. They have no receipts yet, so the header lists tickets,
+//     which are tokens that identify the holds.
+//   - The handler returned an error status, and its writes were rolled back. The header lists no receipts, and the
+//     caller may continue without this call.
+//   - The whole run has failed, for example after a deadlock. The header reports the failure, so that the caller cannot
+//     commit even if the application ignores the response.
 
 // keptCall is the result of a request whose work stays open in a hold.
 type keptCall struct {
-	tickets  wire.Tickets
-	readOnly bool
-	withdraw func() // removes the request's work from the hold; nil if nothing was held
+	tickets  wire.Tickets // the tickets to return to the caller
+	readOnly bool         // the request added no writes or callbacks to the hold
+	withdraw func()       // removes the request's work from the hold; nil if nothing was held
 }
 
 // respond ends a service's request and returns the value of the receipts header. If the handler succeeded but its work
@@ -33,13 +39,18 @@ func (in *Incoming) respond(status int) (string, error) {
 		return in.failedResponse(r.Failures.Failure()), nil
 	}
 
+	// Reject new statements, and wait for any that the handler's other goroutines have already started.
 	r.scope.Turns.AwaitStatements()
 
+	// Some HTTP clients follow redirects without showing the redirect response to the caller's library, which would
+	// then miss our receipts. Such a caller sets NoRedirect in its request header.
 	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
 		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
 			"Call the final URL, or turn off redirects in that client and add the adapter that docs/guides/java.md#redirects shows", nil))
 	}
 
+	// If the final checks pass, finish calls keep. That normally prepares the branches, but if the run uses holds, it
+	// leaves them open for the next call.
 	keep := in.prepareAndWatch
 	if r.Calls.sender.Holding {
 		keep = in.keepCall
@@ -55,13 +66,15 @@ func (in *Incoming) respond(status int) (string, error) {
 	return in.successResponse(), nil
 }
 
-// wasReadOnly reports whether respond found nothing to commit, so that a rollback loses nothing.
+// wasReadOnly reports whether respond found that the request had nothing to commit.
 //
-// After a failed handler, the answer matters only if the framework may still send a successful status. Adapters pass
-// status 500 in that case, so respond skips the check for other error statuses.
+// This matters when a handler fails but its framework sends status 200 anyway, as gin and Echo can. The caller then
+// believes that the work will commit, although it was rolled back. Withdraw must fail the run in that case, unless the
+// rollback lost nothing.
 func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failures.Failure() == nil }
 
-// prepareHold is like respond, for the caller's final request to prepare a hold. That request runs no handler.
+// prepareHold handles the caller's final request in a hold, which runs no handler. It prepares the work of all earlier
+// calls, and returns the same results as respond.
 func (in *Incoming) prepareHold() (string, error) {
 	r := in.request
 	err := r.finish(func() error {
@@ -74,10 +87,13 @@ func (in *Incoming) prepareHold() (string, error) {
 		return in.failedResponse(f), f
 	}
 
+	// These tickets tell the caller that this hold, and the holds that it began in other services, are prepared.
 	in.kept.tickets = r.Calls.remotes.Returned()
 	return in.successResponse(), nil
 }
 
+// prepareAndWatch prepares the request's branches. If there are AfterCommit or AfterRollback callbacks, it also starts
+// a goroutine that polls the database for the outcome and then runs them.
 func (in *Incoming) prepareAndWatch() error {
 	r := in.request
 	if err := r.prepare(); err != nil {
@@ -92,22 +108,31 @@ func (in *Incoming) prepareAndWatch() error {
 // endFailed ends a request whose handler failed, and rolls back its writes.
 func (in *Incoming) endFailed(status int) {
 	r := in.request
+
+	// Reject new work. If the handler left statements or calls running on other goroutines, cancel them rather than
+	// wait for work that is about to be rolled back.
 	stillWorking := r.scope.Turns.StopAdmitting() || r.Calls.inProgress.Load() > 0
 	if stillWorking { // do not wait for the handler's goroutines
 		r.cancel()
 	}
+
+	// Acquire the request lock, which guards the branches. EndTurn releases it.
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
 
+	// Compute the answer for wasReadOnly before the rollback erases the evidence. This can cost a query, so do it only
+	// for status 500, which is what adapters pass when the framework may still send a successful status.
 	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
 
+	// In a hold, undo the writes but keep the database transaction open, because the caller may act on what this call
+	// read, for example after a 404. If there is no hold, or if that fails, do a normal rollback.
 	if r.Branches.hold == nil || in.keepFailedCall() != nil {
 		r.rollback()
 	}
 }
 
-// failedBeforeWriting reports whether a failed request certainly had nothing to commit. Unlike onlyRead, it does not
-// fail the run if the connection was lost.
+// failedBeforeWriting reports whether a failed request certainly had nothing to commit: no writes, no callbacks, and no
+// calls that wrote. When in doubt, it returns false.
 func (in *Incoming) failedBeforeWriting() bool {
 	r := in.request
 	if r.Failures.Failure() != nil || r.Context().Err() != nil || r.Effects.hasCallbacks() || r.Effects.callsHaveWritten() {
@@ -115,8 +140,8 @@ func (in *Incoming) failedBeforeWriting() bool {
 	}
 
 	return !slices.ContainsFunc(r.Branches.list, func(b *localtx.Branch) bool {
-		b.CloseRows()
-		if !b.IsRunning() || b.Lost != nil {
+		b.CloseRows()                        // free the connection for the query in MayHaveWritten
+		if !b.IsRunning() || b.Lost != nil { // the branch has ended or is unusable, so assume that it wrote
 			return true
 		}
 		wrote, err := b.MayHaveWritten()
@@ -128,16 +153,22 @@ func (in *Incoming) failedBeforeWriting() bool {
 // the failure of the run, or nil if only this call failed.
 func (in *Incoming) withdraw(f *wire.Failure) string {
 	r := in.request
+
+	// Roll back the prepared branches while holding the request lock. This is safe without a decision from the cluster,
+	// because their receipts were never sent.
 	r.scope.Turns.End()
 	_ = r.Branches.each(branch.StepTimeout, (*localtx.Branch).Withdraw) // if this fails, the agents roll back
 	r.scope.Turns.EndTurn()
 
+	// A read-only call stays in its hold. It has nothing to undo, and the caller may rely on what it read.
 	if in.kept.withdraw != nil && !in.kept.readOnly {
 		in.kept.withdraw()
 	}
 	return in.failedResponse(f)
 }
 
+// successResponse returns the signed header that lists the request's receipts and tickets, including those from its own
+// calls. In a serializable run, the header also confirms that the reads will be checked for conflicts.
 func (in *Incoming) successResponse() string {
 	sum := in.request.Effects.Summary()
 	return in.sign(wire.Response{
@@ -148,20 +179,30 @@ func (in *Incoming) successResponse() string {
 	})
 }
 
-// failedResponse returns the header of a request with nothing to commit. f is the failure of the run, or nil.
+// failedResponse returns the signed header for a request whose writes were rolled back. f is the failure of the run, or
+// nil if only this call failed.
 func (in *Incoming) failedResponse(f *wire.Failure) string {
+	// The run also fails if a branch was rolled back without reporting which databases it had read (Reads.Failure),
+	// because the caller needs that list to detect lost updates.
 	switch f := cmp.Or(f, in.request.scope.Reads.Failure()); {
 	case f != nil:
 		return in.sign(f.Response())
-	case in.kept.readOnly:
+	case in.kept.readOnly: // the hold is still open, so the caller needs its ticket despite the error status
 		return in.successResponse()
 	}
 	return in.sign(wire.Response{Value: wire.ReceiptList(nil), Serializable: in.request.confirmsLevel(false)})
 }
 
+// sign adds the fields that every response carries, and returns the signed header.
 func (in *Incoming) sign(response wire.Response) string {
 	r := in.request
+
+	// List the databases that were read, at a level that prevents lost updates, by branches that have already ended.
+	// That protection ended with the branches, so the caller must not let the run write to these databases.
 	response.Reads = r.Calls.ProtectedReads()
+
+	// The remaining fields only improve the caller's error messages and reports. For example, if two services that made
+	// no calls and used one pool each (Leaf) collide in a database, the caller knows that they share it.
 	response.Unavailable = r.Failures.Unavailable()
 	response.Service = in.service
 	response.Leaf = len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()

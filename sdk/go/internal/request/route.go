@@ -65,7 +65,7 @@ func (route Route) apply(r *Request) error {
 type routeEntry struct {
 	http.Handler // embedded only so that a ServeMux can store the entry; never called
 	Route
-	warned sync.Map // see Incoming.isFirstWarning
+	warned sync.Map // the warnings already logged for this route; see Incoming.isFirstWarning
 }
 
 // ambiguousPath is the route for paths that routers interpret differently. It refuses transactions.
@@ -136,7 +136,7 @@ func (s *router) route(method, escapedPath string, inTransaction bool) *routeEnt
 	switch {
 	case inTransaction && asSent.Route != asDecoded.Route:
 		return ambiguousPath
-	case asDecoded.Incoming == Require:
+	case asDecoded.Incoming == Require: // an escaped slash must not bypass a route that requires a transaction
 		return asDecoded
 	}
 	return asSent
@@ -153,6 +153,9 @@ func (s *router) match(method, escapedPath string) *routeEntry {
 		return entry, pattern, ok
 	}
 
+	// Look up the path both with and without a trailing slash. Given the patterns "/orders" and "/orders/", a request
+	// for "/orders/" selects the second. Given "/orders" and "/", it selects the first: "/" matches too, but does not
+	// spell out the trailing slash.
 	clean := path.Clean("/" + escapedPath)
 	plain, _, hasPlain := find(clean)
 	slashed, pattern, hasSlashed := find(clean + "/")

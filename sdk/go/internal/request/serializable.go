@@ -20,8 +20,11 @@ import (
 // IsSerializable reports whether the caller has asked for a transaction that is serializable across databases.
 func (r *Request) IsSerializable() bool { return r.config.Run.Serializable }
 
-// checkSerializable returns why the route cannot join a serializable run, or nil. Raising the level automatically could
-// break a handler that is correct at READ COMMITTED, because ordinary requests would stay at the lower level.
+// checkSerializable returns why the route cannot join a serializable run, or nil.
+//
+// The route must declare SERIALIZABLE itself, because raising the level automatically could break a handler that is
+// correct at READ COMMITTED. In PostgreSQL, the handler would then read from a snapshot, and could miss the writes of
+// requests without a transaction, which stay at the lower level and are not checked for conflicts.
 func (route Route) checkSerializable(method, path string) error {
 	if route.Independent {
 		return errors.New(independentInSerializable().Message)
@@ -34,15 +37,16 @@ func (route Route) checkSerializable(method, path string) error {
 	return nil
 }
 
-// checkConfirmation checks that a response confirms the isolation level. A call without a response is exempt, because
-// the application learned nothing that it could act on.
+// checkConfirmation prevents a serializable run from succeeding if a response is not marked as serializable. kept is
+// the part of the response that the library accepted for the commit. A call without a response is exempt, because the
+// application learned nothing that it could act on.
 func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kept callResult) {
 	if !cs.sender.Serializable || reply.Status == 0 {
 		return
 	}
 
-	// A gateway may have turned a success into an error. The service's branches are then left out of the commit, so its
-	// confirmation no longer applies.
+	// Compare the work that the service listed with the work that we accepted. They differ if a gateway turned a
+	// success into an error. The service's branches are then left out of the commit, so its mark no longer applies.
 	ignoresWork := response.Value != wire.ReceiptList(kept.receipts) || len(response.Tickets) != len(kept.tickets)
 	if response.Serializable && !ignoresWork {
 		return
@@ -71,7 +75,7 @@ func (cs *Calls) forbidSuccessAfter(answer string) {
 // were prepared or held, and false if they were rolled back. Reads that were rolled back cannot be validated, so such a
 // request qualifies only if it used no database and made no call.
 func (r *Request) confirmsLevel(keepsWork bool) bool {
-	hadWork := r.Branches.hasUsedPool() || r.Effects.Summary().Exposed
+	hadWork := r.Branches.hasUsedPool() || r.Effects.Summary().Exposed // Exposed covers calls to other services
 	return r.IsSerializable() && !r.Calls.unconfirmed.Load() && (keepsWork || !hadWork)
 }
 

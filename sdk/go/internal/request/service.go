@@ -44,7 +44,7 @@ type Service struct {
 	name   string
 	keys   wire.Keys
 	router *router
-	holder *hold.Holder
+	holder *hold.Holder // the holds that this process keeps open
 	tracer wire.Tracer
 }
 
@@ -93,7 +93,9 @@ func newAnswer(status int, receipts string, err error) *Answer {
 	return &Answer{status, receipts, err}
 }
 
-// Join verifies a request's header and joins its transaction. See concordat.Service.Join for the results.
+// Join verifies a request's header and joins its transaction. If it returns an Answer, the adapter must send that
+// instead of running the handler. Otherwise the handler runs with the returned context, and the Joined is not nil if
+// the adapter must finish the request afterwards. See concordat.Service.Join for details.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, Joined, *Answer) {
 	transaction := headers[wire.TransactionName]
 
@@ -111,9 +113,11 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 		if route.Incoming == Require && !TestMode.Load() {
 			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no header %s", wire.ErrNoTransaction, wire.TransactionName))
 		}
-		return Ordinary(ctx), nil, nil
+		return Ordinary(ctx), nil, nil // mark the context, so that wrapped pools accept it without a transaction
 	}
 
+	// run.End is empty for an application's call. It is Prepare or Drop (roll back) in the library's own request to end
+	// a hold, which runs no handler.
 	run, signed, err := s.keys.Verify(method, transaction, time.Now())
 	if err == nil && run.Serializable && run.End == "" {
 		err = route.checkSerializable(method, path)
@@ -126,7 +130,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 		return ctx, nil, Refusal(err)
 	case run.End != "" && method != http.MethodOptions:
 		return ctx, nil, Refusal(errors.New("only an OPTIONS request can end a hold"))
-	case s.holder.IsElsewhere(run):
+	case s.holder.IsElsewhere(run): // another replica owns the hold, and the caller will resend the request
 		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), hold.ErrElsewhere}
 	case run.End == wire.Drop:
 		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse(s.holder.Drop(run).String())}
@@ -137,11 +141,13 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	in := &Incoming{request: r, service: s.name, method: method, path: path, route: route, endSpan: endSpan}
 
 	err = in.enterHold(s.holder)
-	if err == nil && run.End == "" {
+	if err == nil && run.End == "" { // the usual case: let the handler run
 		_ = route.apply(r) // the request's statements and Finish report the error
 		in.releaseGoroutine = r.ClaimGoroutine()
 		return r.Context(), in, nil
 	}
+
+	// No handler will run, either because this request prepares a hold or because it could not enter its hold.
 	defer in.Close()
 
 	switch {
@@ -160,7 +166,8 @@ func serves(r *Request, transaction []string) bool {
 	return r.config.Incoming != nil && slices.Equal(transaction, []string{r.config.Incoming.Value})
 }
 
-// joinAgain applies this service's keys and route options to a request that is already in a run.
+// joinAgain applies this service's keys and route options to a request that is already in a run, as happens with two
+// nested middlewares. It returns nil if the handler may run.
 func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 	route := s.router.route(method, path, true)
 

@@ -40,9 +40,11 @@ func (s *Service) joinTest(ctx context.Context, run *Request, method, path strin
 // requestFromTest implements Joined in test mode. It prepares nothing, and only stops failed work from committing.
 type requestFromTest struct {
 	run           *Request
-	changesBefore int
+	changesBefore int // the result of countChanges before the handler ran
 }
 
+// countChanges returns the number of write statements, calls, payloads and callbacks recorded for the run. If it grows
+// while a handler runs, the handler has done something that would have to be undone after a failure.
 func countChanges(r *Request) int { return int(r.scope.WriteStatements.Load()) + r.Effects.Count() }
 
 func (in *requestFromTest) Finish(status int) Answer {

@@ -67,7 +67,9 @@ func (c LoggedCall) lostResponse() bool {
 	return !c.inProgress() && c.response.Value == "" && (c.Status == 0 || Reply{Status: c.Status}.IsOutage())
 }
 
-// mayHideBranch reports whether the call may have left a branch in a database that its response does not name.
+// mayHideBranch reports whether the call may have left a branch in a database that its response does not name. That is
+// possible if the service made calls of its own or used several pools (it is not a Leaf), or if it keeps a branch open
+// in a hold, since a hold's ticket names no database.
 func (c LoggedCall) mayHideBranch() bool { return !c.response.Leaf || len(c.response.Tickets) > 0 }
 
 // users returns the calls whose responses show that they wrote to or read from the participant.
@@ -97,6 +99,7 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 	second := calls[i]
 	others := slices.Delete(calls, i, i+1)
 
+	// The simplest case: another call's response names the same database.
 	if earlier := users(others, participant); len(earlier) > 0 {
 		if own.AskedToHold { // only the service knows why it has not used a hold
 			return ""
@@ -104,7 +107,12 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 		return adviceForPair(earlier[0].response, second.response)
 	}
 
+	// No response accounts for the first branch. If an earlier call to the same host lost its response, that call
+	// probably created it.
 	repeatsLostCall := slices.ContainsFunc(others, func(c LoggedCall) bool { return c.host == second.host && c.lostResponse() })
+
+	// Otherwise, reason by elimination, which works only if this log covers the whole run. If neither our own
+	// statements nor another call could have created the first branch, a proxy must have sent this call twice.
 	seesWholeRun := own.InCaller && second.response.Leaf && !slices.ContainsFunc(others, LoggedCall.inProgress)
 	switch {
 	case repeatsLostCall:

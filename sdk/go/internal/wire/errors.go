@@ -53,6 +53,8 @@ func (e *Error) Error() string {
 	if e.Message != "" {
 		text += ": " + e.Message
 	}
+
+	// Append each cause, unless it would repeat what the text already says.
 	for _, cause := range e.Causes {
 		if cause := strings.TrimPrefix(cause.Error(), "concordat: "); !strings.Contains(text, cause) && (e.Message == "" || !strings.Contains(cause, e.Message)) {
 			text += ": " + cause

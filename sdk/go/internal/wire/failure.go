@@ -38,8 +38,9 @@ type Failure struct {
 	Message  string
 	Cause    error // may be nil
 
-	// At names the participant in which the failure occurred. If it is empty, Pool may supply the name, which a pool
-	// sometimes learns only after the rollback.
+	// At names the participant in which the failure occurred. A pool may not know its participant's name yet when a
+	// statement fails, and can look it up only after the rollback. In that case At is empty, and Pool supplies the name
+	// later.
 	At   string
 	Pool interface{ ParticipantName() string }
 }
@@ -85,8 +86,10 @@ func HoldLost(message string, cause error) *Failure {
 	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
 }
 
-// ForLaterWork returns the error for work attempted after f. For a conflict, it omits the database error. Otherwise, a
-// handler that retries its local transaction on serialization failures would loop until the timeout.
+// ForLaterWork returns the error for statements and calls that the application attempts after f.
+//
+// For a conflict, it omits the database error. Many handlers retry their local transaction whenever they see a
+// serialization failure. Only a new run can succeed, so such a handler would otherwise loop until the timeout.
 func (f *Failure) ForLaterWork() *Failure {
 	if f.Kind != ErrConflict || f.Cause == nil {
 		return f
@@ -98,6 +101,8 @@ func (f *Failure) ForLaterWork() *Failure {
 	return &later
 }
 
+// outranks reports whether f should replace other as the request's failure. Among conflicts, a lock timeout wins,
+// because the caller uses it as a sign of a deadlock across databases and adjusts its next lock timeout.
 func (f *Failure) outranks(other *Failure) bool {
 	if f.Kind == other.Kind {
 		return f.Conflict == LockTimeout && other.Conflict != LockTimeout

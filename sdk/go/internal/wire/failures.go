@@ -7,8 +7,11 @@ import (
 )
 
 // An application can ignore an error, so returning one is not enough to stop a commit. The library also records each
-// failure here, and checks the record before it prepares. Most failures take effect at once. A veto takes effect only
-// if the application reports success, so an application that returns its own error still sees that error.
+// failure here, and checks the record before it prepares.
+//
+// Most failures take effect at once. A veto is a failure that takes effect only if the application reports success. For
+// example, a handler must not succeed after one of its local transactions has read writes that were then rolled back.
+// If the handler returns an error anyway, no harm is done, and its own error is reported unchanged.
 
 // Failures records a request's failures, and keeps the one with the highest precedence. The lower layers share it, so
 // they do not depend on the request itself. It is safe for concurrent use.
@@ -35,8 +38,11 @@ func (fs *Failures) Failure() *Failure {
 	return fs.failure
 }
 
-// Overriding returns the failure to report in place of own, the error that the transaction function returned. It
-// returns nil if there is no failure, or if the failure only records that a nested function failed and own is set.
+// Overriding returns the failure to report in place of own, the error that the transaction function returned. A
+// recorded failure is usually the root cause of that error.
+//
+// It returns nil if there is no failure. It also returns nil if a nested transaction function failed and the outer
+// function returned an error too, because the application then expects to get its own error back.
 func (fs *Failures) Overriding(own error) *Failure {
 	f := fs.Failure()
 	if f != nil && f.Message == NestedFunctionFailed && own != nil {
@@ -74,7 +80,7 @@ func (fs *Failures) FailIfFirst(f *Failure) error {
 	return fs.failure
 }
 
-// ForbidSuccess records a failure that takes effect only if the application reports success.
+// ForbidSuccess records a veto: a failure that takes effect only if the application reports success.
 func (fs *Failures) ForbidSuccess(f *Failure) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
@@ -95,8 +101,10 @@ func (fs *Failures) HandlerReturned() {
 	fs.handlerWasClean = fs.failure == nil
 }
 
-// RunHasFailed reports whether the caller is certain to receive a failure. A failure recorded after the handler
-// returned does not count, because the adapter may still replace the response that reports it.
+// RunHasFailed reports whether the caller is certain to receive a failure, so that the run cannot continue.
+//
+// A failure recorded after the handler returned, such as a failed prepare, does not count. The framework may yet reveal
+// that the handler itself had failed. The adapter then reports just a failed call, and the run can continue.
 func (fs *Failures) RunHasFailed() bool {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()

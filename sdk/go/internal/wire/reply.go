@@ -62,7 +62,8 @@ func (reply Reply) target() string { return cmp.Or(reply.Target, "the service") 
 // Succeeded reports whether the work of a response with this status may commit.
 func Succeeded(status int) bool { return 0 < status && status < http.StatusBadRequest }
 
-// Moved reports whether the status is a redirect that implies no work was done. 302 and 303 often follow a write.
+// Moved reports whether the status is a redirect that implies that no work was done. It excludes 302 and 303, which
+// handlers often send after a write.
 func Moved(status int) bool {
 	return status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 }

@@ -13,18 +13,24 @@ import (
 
 // Response is a parsed Concordat-Receipts header.
 type Response struct {
-	Value       string   // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
-	Reads       []string // participants that were read, and where a later write could lose an update
-	Participant string   // the participant in which a failure occurred
-	Reason      string   // a human-readable explanation of a failure or refusal
+	Value string // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
+
+	// Reads lists the participants that were read by branches that have already ended, at an isolation level that
+	// promises to prevent lost updates. The run must not write to them, because that promise could not be kept.
+	Reads []string
+
+	Participant string // the participant in which a failure occurred
+	Reason      string // a human-readable explanation of a failure or refusal
 	Tickets     Tickets
 	ReadOnly    bool // the call added no writes to the holds in Tickets
 	Unavailable bool // a database or service could not take part in the request or its calls
 
 	Serializable bool // all of the request's reads will be checked for serializability
 
-	Service string // the name of the responding service; may be empty
-	Leaf    bool   // that service made no calls and used at most one pool
+	// Service is the name of the responding service, and may be empty. Together with Leaf, it helps the caller explain
+	// why a run used one database twice; see CallLog.
+	Service string
+	Leaf    bool // that service made no calls and used at most one pool
 
 	Malformed bool // Reads or Tickets could not be parsed
 }

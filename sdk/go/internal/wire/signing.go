@@ -87,13 +87,15 @@ type Run struct {
 	LockTimeout time.Duration
 	Expires     time.Time // when the run ends, according to the caller's clock
 
-	NoRedirect bool // the sender might follow a redirect without seeing its receipts; Go never sets this
+	// NoRedirect means that the sender's HTTP client might follow a redirect without showing its receipts to the
+	// library, so the service must not answer with one. The Go library obeys this flag, but never sets it.
+	NoRedirect bool
 
 	Serializable bool // the caller requested serializability across databases (L17)
 
-	Hold    bool // the service is asked to hold its branches
-	Tickets Tickets
-	End     string // Prepare, Drop or empty
+	Hold    bool    // the service is asked to hold its branches
+	Tickets Tickets // the tokens that identify the run's existing holds; see ticket.go
+	End     string  // Prepare or Drop in a request that ends a hold; otherwise empty
 }
 
 // Name returns ID:RUN.
@@ -108,6 +110,7 @@ type Signed struct {
 
 // Sign returns the header for one call with the given HTTP method. keys must not be empty.
 func (keys Keys) Sign(method string, run Run) Signed {
+	// The call parameter is a nonce, which gives every request, and therefore every response, a different signature.
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
 		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
 	if run.Serializable {
@@ -124,8 +127,9 @@ func (keys Keys) Sign(method string, run Run) Signed {
 	return Signed{method, text + ";sig=" + signature, keys[0], signature}
 }
 
-// requestMessage returns the text to sign. It includes the method, so that a gateway cannot reuse a POST's header in a
-// GET subrequest. It omits the URL and the body, because gateways rewrite them.
+// requestMessage returns the text to sign. It includes the method, because a gateway may copy the headers of a POST
+// into a GET to an authentication service, which must not join the transaction. It omits the URL and the body, because
+// gateways rewrite them.
 func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
 
 // Verify verifies and parses a request header. Its errors are returned to the sender, which may be untrusted.
@@ -163,6 +167,7 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 // parameters maps the name of each ";name=value" parameter in a header to its values.
 type parameters map[string][]string
 
+// split separates a header's leading value from its parameters.
 func split(text string) (value string, _ parameters) {
 	parts := strings.Split(text, ";")
 	p := parameters{}
@@ -173,7 +178,8 @@ func split(text string) (value string, _ parameters) {
 	return parts[0], p
 }
 
-// list returns the items of an optional parameter.
+// list returns the "+"-separated items of an optional parameter. ok is false if the parameter is repeated or has too
+// many items.
 func (p parameters) list(name string) (items []string, ok bool) {
 	if values := p[name]; len(values) != 1 || values[0] == "" {
 		return nil, len(values) <= 1
@@ -184,6 +190,7 @@ func (p parameters) list(name string) (items []string, ok bool) {
 	return items, true
 }
 
+// parse parses the text that Sign produces, without the signature. It reports whether all fields are well formed.
 func parse(text string) (run Run, ok bool) {
 	name, parameters := split(text)
 	run.ID, run.Run, _ = strings.Cut(name, ":")
@@ -227,7 +234,8 @@ func (s Signed) VerifyResponse(values []string) string {
 	return text
 }
 
-// Millis formats a timeout for a header or stored routine. It rounds up, so that the caller times out first.
+// Millis formats a timeout in milliseconds for a header or stored routine, clamped to between 1 ms and MaxTimeout. It
+// rounds up, so that a service or database never gives up before the caller does.
 func Millis(d time.Duration) string {
 	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
 }

@@ -10,7 +10,8 @@ import (
 // the ticket with later requests. From it, a replica can tell whether it owns the hold, and which call the caller last
 // saw succeed.
 
-// The states that a ticket can carry instead of a step.
+// The states that a ticket can carry instead of a step. A service marks its own ticket as Busy in the calls that it
+// makes. If one of them calls back into the service, the mark stops that request from deadlocking on the hold.
 const (
 	Busy = "busy" // the service is waiting for the call that carries this ticket
 	Done = "done" // the service has prepared its hold
@@ -80,6 +81,7 @@ func (ts Tickets) String() string {
 	return strings.Join(texts, "+")
 }
 
+// tickets parses a header's hold parameter. ok is false if a ticket is malformed or a service appears twice.
 func (p parameters) tickets() (ts Tickets, ok bool) {
 	texts, ok := p.list("hold")
 	for _, text := range texts {

@@ -19,13 +19,17 @@ var errRedirectRejected = errors.New("the HTTP client has discarded a redirect w
 
 // watchedBody detects errors that reach the application after the transport has already accepted the response's
 // receipts. The application considers such a call failed, so its writes must not commit.
+//
+// For example, the connection breaks while the application is reading the body. If the application then repeated the
+// call, the work of both calls would commit.
 type watchedBody struct {
 	io.ReadCloser
-	redirect    bool
-	undelivered func(cause error)
-	closed      atomic.Bool
+	redirect    bool              // the response has a 3xx status
+	undelivered func(cause error) // reports the error, which prevents the commit if the call wrote
+	closed      atomic.Bool       // read errors after Close are the application's own doing
 }
 
+// watchBody replaces the body of resp with a watchedBody.
 func watchBody(ctx context.Context, call request.Call, resp *http.Response) {
 	// After an upgrade, the body is a connection that must stay writable.
 	if resp.Body == nil || resp.StatusCode == http.StatusSwitchingProtocols {
@@ -48,9 +52,11 @@ func (b *watchedBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Close detects rejected redirects. A transport never sees the result of CheckRedirect, but if http.Client closes the
-// body itself, it is about to either follow the redirect or return an error. Close assumes an error, and the next call
-// clears it if the redirect is followed.
+// Close detects a redirect that the client's CheckRedirect function rejects, which the application sees as an error.
+//
+// A transport never learns the result of CheckRedirect. It can only observe that http.Client itself closes the body of
+// a redirect, which happens both before following the redirect and before returning an error. Close therefore assumes
+// an error. If the client does follow the redirect, that request clears the error again.
 func (b *watchedBody) Close() error {
 	if first := !b.closed.Swap(true); first && b.redirect && insideClientDo() {
 		b.undelivered(errRedirectRejected)

@@ -56,7 +56,7 @@ func (o *handlerOutcome) lacksAdapter() bool {
 	for {
 		frame, more := frames.Next()
 		switch {
-		case !more, strings.HasSuffix(frame.Function, "/adapters/nethttp.serveWith"):
+		case !more, strings.HasSuffix(frame.Function, "/adapters/nethttp.serveWith"): // stop at our own middleware
 			return false
 		case frameworkCode.MatchString(frame.Function + " " + frame.File):
 			return true

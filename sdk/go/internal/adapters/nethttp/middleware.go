@@ -17,14 +17,16 @@ func Middleware(s *request.Service, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		ctx, incoming, answer := s.Join(req.Context(), req.Method, req.URL.EscapedPath(), req.Header)
 		switch {
-		case answer != nil:
+		case answer != nil: // the library answers the request itself, for example to refuse it
 			writeAnswer(w, req, answer)
-		case incoming == nil:
+		case incoming == nil: // there is no transaction for this middleware to finish
 			serveWith(next, w, req, forHandler(ctx, req))
-		case inFiber:
+		case inFiber: // Fiber runs the handler after we return, too late for the transaction
 			incoming.Close()
 			writeAnswer(w, req, request.Refusal(errFiber))
 		default:
+			// Buffer the response, because its header must carry receipts that exist only after the handler returns.
+			// The context carries outcome, through which the gin and Echo adapters report a handler's failure.
 			buffered := &bufferedResponse{ResponseWriter: w, incoming: incoming, ctx: ctx, client: req.Context(), before: w.Header().Clone()}
 			defer buffered.close()
 			buffered.inner = forHandler(context.WithValue(ctx, handlerOutcomeKey{}, &buffered.outcome), req)
@@ -58,7 +60,8 @@ func serveWith(next http.Handler, w http.ResponseWriter, req, inner *http.Reques
 }
 
 func writeAnswer(w http.ResponseWriter, req *http.Request, answer *request.Answer) {
-	// Drain the body. A client that is still uploading would otherwise see a broken connection, and not resend.
+	// These two statuses ask the caller's library to resend the request. Drain the body first, because a client that is
+	// still uploading would otherwise see a broken connection instead of the status.
 	if tryAgain := answer.Status == http.StatusMisdirectedRequest || answer.Status == http.StatusTooManyRequests; tryAgain && req.Body != nil {
 		_, _ = io.Copy(io.Discard, req.Body)
 	}

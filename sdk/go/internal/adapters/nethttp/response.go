@@ -26,7 +26,7 @@ type responseState int
 
 const (
 	buffering responseState = iota // the handler is running, and nothing has been sent
-	implicit                       // the handler returned without writing, which was treated as success
+	implicit                       // the handler returned without writing; see finishImplicitly
 	passing                        // writes go directly to the client
 )
 
@@ -39,8 +39,8 @@ type bufferedResponse struct {
 	client   context.Context // cancelled when the client disconnects
 	state    responseState
 
-	outcome        handlerOutcome
-	adapterMissing bool // whether the framework lacks an adapter, and so could hide a handler's failure
+	outcome        handlerOutcome // what the gin or Echo adapter has reported about the handler
+	adapterMissing bool           // gin or Echo is running without its adapter, and could hide a handler's failure
 
 	before http.Header // the headers before the handler ran
 	header http.Header // the headers when the handler set the status
@@ -51,28 +51,32 @@ type bufferedResponse struct {
 	cancelLog func() bool // cancels the deferred logging of an error that could not be sent; may be nil
 }
 
+// WriteHeader normally just records the status and headers. Outer middleware can keep using this writer after our
+// middleware has returned, however, and its status is then sent immediately.
 func (b *bufferedResponse) WriteHeader(status int) {
 	switch {
-	case b.status != 0:
-	case status < 200 && status != http.StatusSwitchingProtocols:
+	case b.status != 0: // only the first status counts
+	case status < 200 && status != http.StatusSwitchingProtocols: // informational, such as 103 Early Hints
 		b.ResponseWriter.WriteHeader(status)
 	case b.state == passing: // an outer middleware is responding to a panic
 		b.status = status
 		b.ResponseWriter.WriteHeader(status)
-	case b.state == implicit: // the framework is rendering the handler's error
+	case b.state == implicit: // the framework is rendering the handler's error, so roll back what was prepared
 		b.status = status
 		b.header = b.Header().Clone()
 		b.send(b.incoming.Withdraw(status))
 	default:
 		b.status = status
 		b.header = b.Header().Clone()
-		// Routers send these redirects before running any middleware, so the adapter may be installed without having
-		// seen this request.
+
+		// Before trusting a successful status, check that gin or Echo is not running without its adapter. Skip the
+		// check for these redirects, which routers send before any middleware has run, including the adapter.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 		b.adapterMissing = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
 }
 
+// Write buffers the body. If the body outgrows the buffer, the work is prepared early and the response is sent.
 func (b *bufferedResponse) Write(p []byte) (int, error) {
 	b.WriteHeader(http.StatusOK)
 	if b.state == buffering && len(b.body)+len(p) <= maxBuffered {
@@ -88,6 +92,7 @@ func (b *bufferedResponse) Write(p []byte) (int, error) {
 
 func (b *bufferedResponse) Flush() { _ = b.FlushError() }
 
+// FlushError prepares the work and sends the response so far, because the header cannot be held back any longer.
 func (b *bufferedResponse) FlushError() error {
 	b.WriteHeader(http.StatusOK)
 	// A gRPC server flushes before it sets the status in a trailer, so success is not known yet.
@@ -101,6 +106,7 @@ func (b *bufferedResponse) FlushError() error {
 	return http.NewResponseController(b.ResponseWriter).Flush()
 }
 
+// handlerReturned ends the request after the handler has returned normally.
 func (b *bufferedResponse) handlerReturned() {
 	if effectiveStatus(b.status, b.Header()) == 0 {
 		b.finishImplicitly()
@@ -124,6 +130,8 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 
 	switch {
 	case b.outcome.failed.Load():
+		// The handler failed, so roll back. If it had already written a successful status, the caller could not tell,
+		// so Withdraw fails the whole run unless there was nothing to commit.
 		if answer := b.incoming.Finish(http.StatusInternalServerError); status >= http.StatusBadRequest {
 			return answer
 		}
@@ -151,8 +159,9 @@ func (b *bufferedResponse) finishImplicitly() {
 	}
 
 	if err := answer.Err; err != nil {
-		// Do not write this error, because it would mask an error that the handler returned to Echo. If the handler
-		// returned nil, the receipts header still tells the caller that the run has failed.
+		// The work cannot commit, but writing that error now would mask an error that the handler returned to Echo.
+		// Report the failure only in the receipts header, and log it when the request ends, unless Echo has sent a
+		// response of its own by then.
 		answer = b.incoming.Withdraw(http.StatusOK)
 		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
@@ -181,6 +190,9 @@ func (b *bufferedResponse) send(answer request.Answer) {
 	if b.cancelLog != nil {
 		b.cancelLog()
 	}
+
+	// net/http ignores header changes after WriteHeader, except for trailers. To behave the same way, set the present
+	// headers aside, and send those that were saved when the handler set its status.
 	header := b.Header()
 	later := maps.Clone(header)
 	clear(header)
@@ -206,6 +218,7 @@ func (b *bufferedResponse) send(answer request.Answer) {
 		b.body = nil
 	}
 
+	// Put back the values that the handler set after its status, so that declared trailers are sent.
 	for name, values := range later {
 		if _, sent := b.header[name]; !sent && name != wire.ReceiptsName && b.header["Trailer"] != nil {
 			header[name] = values
@@ -219,12 +232,14 @@ func (b *bufferedResponse) close() {
 	if b.state != buffering {
 		return
 	}
+
+	// The handler panicked. Discard its response, and let a recovery middleware write directly to the client.
 	b.state = passing
 	b.status = 0
 
-	// The response to a panic could have status 200, and a receipts header of "none" would then tell the caller that
-	// the call succeeded with nothing to commit. Omit the header instead. The caller then treats an error status as a
-	// failed call, and fails the run on any other status.
+	// That middleware could respond with status 200. A receipts header of "none" would then tell the caller that the
+	// call succeeded with nothing to commit, so send the header only if it reports that the run has failed. Without the
+	// header, the caller treats an error status as a failed call, and fails the run on a successful status.
 	b.Header().Del(wire.ReceiptsName)
 	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.incoming.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {

@@ -21,7 +21,7 @@ import (
 
 // Transport propagates the run in a request's context to services. See concordat.Transport.
 func Transport(base http.RoundTripper) http.RoundTripper {
-	request.HasWrapped.Store(true)
+	request.HasWrapped.Store(true) // tells the setup check that this process uses the library for its calls
 	return &transport{base}
 }
 
@@ -43,6 +43,8 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
 	call := request.Call{Method: req.Method, Host: req.URL.Host, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
 
+	// If this request follows redirects, walk back to the original request and collect the receipts along the way. The
+	// application sees the chain as one call, so if this request fails, the earlier work must not commit either.
 	first := req
 	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {
 		call.Redirects = append(call.Redirects, first.Response.Header[wire.ReceiptsName]...)
@@ -50,6 +52,7 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	call.CrossOrigin = first != req && origin(first.URL) != origin(req.URL)
 
 	if err := call.Do(req.Context()); err != nil {
+		// The error replaces the response. A RoundTripper must close the request body even if it sent nothing.
 		if c.resp != nil {
 			c.resp.Body.Close()
 		}
@@ -59,6 +62,7 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 
+	// The receipts are accepted, but the application may still see the call fail while it reads the body.
 	if c.err == nil && request.InTransaction(req.Context()) {
 		watchBody(req.Context(), call, c.resp)
 	}
@@ -78,14 +82,16 @@ func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != htt
 type httpCall struct {
 	next     http.RoundTripper
 	req      *http.Request
-	usedBody bool
-	getBody  func() (io.ReadCloser, error) // may be nil
+	usedBody bool                          // whether a try has consumed req.Body
+	getBody  func() (io.ReadCloser, error) // returns a fresh copy of the body; may be nil
 
 	// The result of the last try.
 	resp *http.Response
 	err  error
 }
 
+// send performs one try, after discarding the previous try's response. If try.Header is nil, the request is not part of
+// a run, and is sent unchanged.
 func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
 	if c.resp != nil {
 		readAndClose(c.resp)
@@ -112,7 +118,8 @@ func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
 	return reply(req, c.resp, c.err)
 }
 
-// body returns the body for the next try.
+// body returns the body for the next try. If keep is set, more tries may follow, so a body that can be read only once
+// is first copied into memory.
 func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 	original := c.req.Body
 	first := !c.usedBody
@@ -163,6 +170,7 @@ func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context
 	}
 }
 
+// reply describes the result of a try for package request.
 func reply(req *http.Request, resp *http.Response, err error) wire.Reply {
 	if err != nil {
 		var opErr *net.OpError

@@ -19,18 +19,23 @@ import (
 // database/sql returns the conn to its pool, so that a sql.Conn stays on one session.
 type conn struct {
 	*connector
-	loans int // the number of times that database/sql has returned this conn to its pool
 
-	borrowed      *session
-	usedOutside   bool    // whether a statement has run on borrowed, the borrowed connection
-	markedOutside bool    // whether a statement had an Outside context
-	tx            *sql.Tx // the open transaction on borrowed, or nil
-	txOutside     bool    // whether tx began with an Outside context
+	// loans counts how often database/sql has returned this conn to its pool, so it identifies the current checkout. A
+	// prepared statement uses it to tell whether it was prepared during this checkout or an earlier one.
+	loans int
 
+	// The state of the current checkout for work outside a run.
+	borrowed      *session // the real connection, or nil
+	usedOutside   bool     // whether a statement has run on the borrowed connection
+	markedOutside bool     // whether a statement's context came from concordat.Outside
+	tx            *sql.Tx  // the open transaction on the borrowed connection, or nil
+	txOutside     bool     // whether the context of tx came from concordat.Outside
+
+	// The state of the current checkout for work inside a run.
 	request   *request.Request // the request that last used this conn, or nil
-	handle    *localtx.Handle  // this conn's identity within that request
+	handle    *localtx.Handle  // identifies this conn among those that share the request's branch
 	savepoint *localtx.Tx      // the open local transaction inside a run, or nil
-	byText    bool             // whether savepoint was started by a BEGIN statement
+	byText    bool             // whether that transaction began with the SQL text BEGIN instead of BeginTx
 }
 
 // route returns the request that a statement belongs to, or nil. Within a transaction, the request was fixed by BeginTx
@@ -42,6 +47,8 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	case c.tx != nil && c.txOutside:
 		return nil, nil
 	case c.tx != nil:
+		// The transaction began outside a run. A run's statement would commit on its own here, so RefuseRun returns an
+		// error if ctx belongs to one.
 		return nil, request.RefuseRun(ctx)
 	}
 
@@ -49,6 +56,7 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	const problem = "a sql.Conn was used both inside and outside the transaction, and would lose the state of its session, such as a schema or role; " +
 		"take one connection inside the transaction, and another for other work"
 
+	// If this conn has changed the branch's session, for example with SET ROLE, it must stay on that session.
 	if c.request != nil && c.handle.ChangedSession() {
 		if request.IsOutside(ctx) {
 			return nil, c.request.Failures.Fail(wire.RollbackOnly(problem, nil))
@@ -62,11 +70,11 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	// would return the connection to the pool with its tenant or lock still set.
 	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
-	case request.From(ctx) != nil:
+	case request.From(ctx) != nil: // a run's context is always checked below
 	case c.markedOutside:
 		return nil, nil
 	case c.usedOutside:
-		return nil, request.CheckLostContext(ctx)
+		return nil, request.CheckLostContext(ctx) // fails only if this goroutine is executing a run
 	}
 
 	r, err := request.ForPool(ctx, &c.pool)
@@ -76,7 +84,7 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	return r, err
 }
 
-// source describes the connection to a request.
+// source returns the pool, connection and transaction that r should attribute a statement to.
 func (c *conn) source(r *request.Request) localtx.Source {
 	if c.request != r {
 		c.request = r
@@ -93,8 +101,10 @@ func (c *conn) outside(ctx context.Context, f func(target) error) error {
 	case c.borrowed != nil:
 		return f(c.borrowed.Conn)
 	}
-	// Skip broken idle connections here. A retry by database/sql would only replace this wrapper, and would not get
-	// past them.
+
+	// Borrow a connection. After a database restart, every idle connection in the application's pool may be broken.
+	// database/sql's own retries would only replace this wrapper, so retry here, once for each connection that was idle
+	// at the first failure. stale counts the remaining retries, and is -1 until that failure.
 	for stale := -1; ; stale-- {
 		borrowed, err := c.db.Conn(ctx)
 		if err != nil {
@@ -114,6 +124,7 @@ func (c *conn) outside(ctx context.Context, f func(target) error) error {
 	}
 }
 
+// giveBack returns the borrowed connection to the application's pool, or closes it if discard is set.
 func (c *conn) giveBack(discard bool) {
 	if c.borrowed != nil {
 		c.borrowed.Release(discard)
@@ -121,7 +132,8 @@ func (c *conn) giveBack(discard bool) {
 	}
 }
 
-// IsValid is called whenever database/sql puts the connection back.
+// IsValid is called whenever database/sql puts the conn back in its pool, so it serves as the signal that the checkout
+// has ended. Now and then, it also checks whether pool limits were set on the wrapper by mistake.
 func (c *conn) IsValid() bool {
 	c.putBack(false)
 	if c.loans%checkInterval == 1 {
@@ -135,6 +147,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
+// putBack ends the current checkout, and resets the conn for its next user.
 func (c *conn) putBack(discard bool) {
 	c.loans++
 	c.giveBack(discard)
@@ -179,6 +192,8 @@ func (c *conn) Ping(ctx context.Context) error {
 
 func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(), driver.TxOptions{}) }
 
+// BeginTx begins a real transaction outside a run, and a savepoint-based local transaction inside one. In both cases,
+// the conn itself serves as the driver.Tx.
 func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
 	if c.tx != nil || c.savepoint != nil {
 		return nil, errors.New("concordat: the connection is in a transaction already")
@@ -187,6 +202,7 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 	if err != nil {
 		return nil, err
 	}
+
 	level := sql.IsolationLevel(options.Isolation)
 	if r == nil {
 		c.txOutside = request.IsOutside(ctx)
@@ -198,7 +214,7 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 
 	c.savepoint, err = r.Branches.Begin(ctx, c.source(r), sqltext.Mode{Isolation: branch.LevelName(level), ReadOnly: options.ReadOnly})
 	if err == nil {
-		c.savepoint.RollsBackAfter(ctx)
+		c.savepoint.RollsBackAfter(ctx) // database/sql rolls back by itself when ctx is cancelled
 	}
 	return c, err
 }
@@ -212,6 +228,7 @@ func (c *conn) end(commit bool) error {
 	c.tx = nil
 	c.savepoint = nil
 	c.byText = false
+
 	switch {
 	case savepoint != nil:
 		return savepoint.End(commit)
@@ -235,6 +252,9 @@ func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (resu
 	if err != nil {
 		return nil, err
 	}
+
+	// Inside a run, BEGIN, COMMIT and ROLLBACK must not reach the database, where they would end the branch. Treat them
+	// like the corresponding method calls.
 	if r != nil {
 		control, ok := sqltext.ParseControl(text)
 		switch {
@@ -246,6 +266,7 @@ func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (resu
 			return driver.RowsAffected(0), c.end(control.Commit)
 		}
 	}
+
 	err = c.send(ctx, r, text, args, s, func(ctx context.Context, t target, prepared *sql.Stmt, _ *localtx.Statement) (err error) {
 		if prepared != nil {
 			result, err = prepared.ExecContext(ctx, args...)
@@ -257,6 +278,7 @@ func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (resu
 	return result, err
 }
 
+// query is like exec, for a statement that returns rows.
 func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (driver.Rows, error) {
 	if strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
 		ctx = request.Outside(ctx) // GORM sends this at startup, with a context that the application cannot mark
@@ -265,6 +287,7 @@ func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (dri
 	if err != nil {
 		return nil, err
 	}
+
 	result := &rows{}
 	err = c.send(ctx, r, text, args, s, func(ctx context.Context, t target, prepared *sql.Stmt, statement *localtx.Statement) (err error) {
 		if prepared != nil {
@@ -283,26 +306,33 @@ func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (dri
 	return result, nil
 }
 
-// send determines where a statement must run and calls f. f must use the *sql.Stmt if it is not nil, and the target
-// otherwise.
+// send chooses the real connection for a statement, and calls f to execute it there. r is nil outside a run, and s is
+// nil unless the application has prepared the statement. f must use the *sql.Stmt if it is not nil, and otherwise send
+// the SQL to the target.
 func (c *conn) send(ctx context.Context, r *request.Request, text string, args []any, s *stmt, f func(context.Context, target, *sql.Stmt, *localtx.Statement) error) error {
 	if r != nil {
 		return r.Branches.Do(ctx, c.source(r), []sqltext.SQL{{Text: text, Args: args}}, func(statement *localtx.Statement) (err error) {
 			on := statement.Conn.(*session)
 			var prepared *sql.Stmt
-			// Prepare only within a transaction, where it pays off and where lib/pq's COPY requires it.
+
+			// Really prepare the statement only if the application prepared it during this checkout and a transaction
+			// is open. It is then likely to be executed repeatedly, and lib/pq's COPY works only this way.
 			if s != nil && c.savepoint != nil && s.loan == c.loans {
 				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
 					return err
 				}
 			}
-			on.panicked = true
+
+			on.panicked = true // stays set if f panics; see session.Release
 			err = f(statement.Ctx, on.Conn, prepared, statement)
 			on.panicked = false
 			return err
 		})
 	}
-	if s != nil && c.borrowed == nil && s.loan != c.loans { // prepared on the pool, not on a sql.Conn
+
+	// A statement from an earlier checkout was prepared on the pool rather than on a sql.Conn, so it may run on any
+	// real connection.
+	if s != nil && c.borrowed == nil && s.loan != c.loans {
 		prepared, err := s.shared.get(ctx, c.db, text)
 		if err != nil {
 			return err

@@ -23,14 +23,17 @@ import (
 // Wrap returns a pool whose statements take part in the run of their context. configure sets the options.
 // It panics for an invalid option or an unsupported driver.
 func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
-	request.HasWrapped.Store(true)
+	request.HasWrapped.Store(true) // tells the setup check that this process uses the library for its databases
 
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
 	c.pool.Key = db
 	c.pool.Connect = c.connectBranch
 	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }
 	c.pool.Open = func() int { return db.Stats().OpenConnections }
+
+	// pgx and lib/pq are known to expose SQLSTATEs in their errors. Other drivers are tested on first use.
 	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
+
 	configure(&c.pool)
 	if err := cmp.Or(c.pool.Check(), checkDriver(packageOf(db.Driver()))); err != nil {
 		panic(err.Error())
@@ -41,11 +44,12 @@ func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	return c.wrapped
 }
 
-// Raw calls f with the connection of the real driver.
+// Raw calls f with the connection of the real driver. Inside a run, that is the branch's connection. Outside a run, it
+// is a connection borrowed from the application's pool.
 func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 	return c.Raw(func(driverConn any) error {
 		wrapped, ok := driverConn.(*conn)
-		if !ok {
+		if !ok { // c does not come from a wrapped pool
 			return f(driverConn)
 		}
 
@@ -63,9 +67,9 @@ func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 
 // connector implements driver.Connector for a wrapped pool.
 type connector struct {
-	db      *sql.DB // the application's pool
-	wrapped *sql.DB // the pool returned by Wrap
-	pool    branch.Pool
+	db      *sql.DB     // the application's pool
+	wrapped *sql.DB     // the pool returned by Wrap
+	pool    branch.Pool // the application's pool, as package branch sees it
 
 	warnedOfLimits atomic.Bool
 
@@ -85,7 +89,8 @@ func (c *connector) connectBranch(ctx context.Context) (branch.Conn, error) {
 	}
 
 	err = taken.Raw(func(driverConn any) error {
-		if _, wrapped := driverConn.(*conn); wrapped { // the branch's statements would deadlock on the branch
+		// If the inner pool is a wrapper too, it would route the branch's own SQL back to the request, and deadlock.
+		if _, wrapped := driverConn.(*conn); wrapped {
 			return wire.RollbackOnly("the pool was wrapped twice; call WrapDB once", nil)
 		}
 		return nil
@@ -107,8 +112,8 @@ type target interface {
 // session implements branch.Conn with a connection from the application's pool, and tracks its prepared statements.
 type session struct {
 	*sql.Conn
-	stmts    sync.Map // the keys are *sql.Stmt
-	panicked bool
+	stmts    sync.Map // the set of *sql.Stmt to close on release
+	panicked bool     // a statement panicked on this connection
 }
 
 func (s *session) Exec(ctx context.Context, text string) error {
@@ -116,6 +121,7 @@ func (s *session) Exec(ctx context.Context, text string) error {
 	return err
 }
 
+// Query returns the last column of each row, with "" for NULL.
 func (s *session) Query(ctx context.Context, text string, args ...any) (values []string, err error) {
 	rows, err := s.QueryContext(ctx, text, args...)
 	if err != nil {
@@ -126,11 +132,14 @@ func (s *session) Query(ctx context.Context, text string, args ...any) (values [
 	if err != nil {
 		return nil, err
 	}
+
+	// Scan every column into the same variable, so that the last one wins.
 	var last sql.NullString
 	into := make([]any, len(columns))
 	for i := range into {
 		into[i] = &last
 	}
+
 	for rows.Next() {
 		if err := rows.Scan(into...); err != nil {
 			return nil, err
@@ -143,7 +152,9 @@ func (s *session) Query(ctx context.Context, text string, args ...any) (values [
 	return values, rows.Close()
 }
 
+// Begin begins an ordinary transaction for test mode, and returns the function that ends it.
 func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool) error, error) {
+	// Find the sql.IsolationLevel with this SQL name.
 	var options sql.TxOptions
 	for options.Isolation < sql.LevelSerializable && branch.LevelName(options.Isolation) != isolation {
 		options.Isolation++
@@ -161,6 +172,7 @@ func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool
 	}, nil
 }
 
+// Physical returns the driver's connection for use as a map key, or nil if its type cannot be one.
 func (s *session) Physical() (physical any) {
 	_ = s.Raw(func(conn any) error {
 		if reflect.ValueOf(conn).Comparable() {
@@ -171,14 +183,16 @@ func (s *session) Physical() (physical any) {
 	return physical
 }
 
+// Release returns the connection to the application's pool, or closes it if discard is set.
 func (s *session) Release(discard bool) {
 	if s.panicked { // after a panic in a query, database/sql never unlocks the connection, so Close blocks
 		go s.Close()
 		return
 	}
+
 	s.stmts.Range(func(stmt, _ any) bool { _ = stmt.(*sql.Stmt).Close(); return true })
 	if discard {
-		_ = s.Raw(func(any) error { return driver.ErrBadConn })
+		_ = s.Raw(func(any) error { return driver.ErrBadConn }) // makes database/sql close the connection
 	}
 	_ = s.Close()
 }

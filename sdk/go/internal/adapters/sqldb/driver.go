@@ -25,7 +25,8 @@ func packageOf(d driver.Driver) string {
 	return t.PkgPath()
 }
 
-// checkDriver returns an error if the driver in this package is known to be for an unsupported database.
+// checkDriver returns an error if the driver with this import path is known to be for an unsupported database. Test
+// mode allows any driver.
 func checkDriver(importPath string) error {
 	if !otherDatabases.MatchString(importPath) || request.TestMode.Load() {
 		return nil

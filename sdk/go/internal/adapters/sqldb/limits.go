@@ -9,7 +9,9 @@ const (
 	// checkInterval is how many times a connection is used between checks. Checks are rare because they lock both
 	// pools.
 	checkInterval = 64
-	// manyClosed is the number of closed idle connections that a few load spikes can no longer explain.
+
+	// manyClosed is how many connections the pool must have closed for exceeding its idle limit before we warn. A few
+	// load spikes can explain a smaller number.
 	manyClosed = 100
 )
 
@@ -26,9 +28,12 @@ func (c *connector) checkLimits() {
 	}
 }
 
+// signOfMisplacedLimits describes the evidence that limits were set on the wrapper, or returns "" if there is none.
+// wrapped contains the statistics of the wrapper, and own those of the application's pool.
 func signOfMisplacedLimits(wrapped, own sql.DBStats) string {
-	// Stats does not reveal an idle limit on the wrapper, so look for its absence on the real pool: many closed idle
-	// connections. Ignore a pool that keeps none idle, such as one from OpenDBFromPool, which returns them to pgx.
+	// Stats does not report SetMaxIdleConns. If that was called on the wrapper, however, the real pool still has its
+	// small default, and keeps closing connections. Ignore a pool with no idle connections at all: pgx's OpenDBFromPool
+	// is configured that way on purpose, and "closing" only returns a connection to pgx.
 	keepsTooFewIdle := own.MaxIdleClosed >= manyClosed && own.Idle > 0
 
 	switch {

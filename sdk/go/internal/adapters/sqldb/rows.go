@@ -11,17 +11,21 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
-// rows implements driver.Rows for a wrapped pool. It streams from the connection until another statement in the request
-// needs that connection, and then buffers the remaining rows in memory.
+// rows implements driver.Rows for a wrapped pool.
+//
+// Inside a run, all statements of a request share one connection, which can stream only one result at a time. Code
+// written for a pool may still send a statement while it iterates over rows. rows therefore streams until another
+// statement needs the connection, and then buffers the remaining rows in memory.
 type rows struct {
 	mu        sync.Mutex
-	live      *sql.Rows          // positioned at the last entry of sets; nil once the connection is free
-	statement *localtx.Statement // nil outside a run
+	live      *sql.Rows          // the real rows, positioned at the last entry of sets; nil once closed
+	statement *localtx.Statement // receives the query's final result; nil outside a run
 	sets      []*resultSet       // the application's current result set, followed by any read ahead
 	err       error              // the error to report after the last result set
-	into      []any
+	into      []any              // the destinations for Scan, reused between rows
 }
 
+// resultSet is one of a query's results. A stored procedure, for example, can return several.
 type resultSet struct {
 	columns []string
 	types   []*sql.ColumnType // loaded on demand
@@ -29,6 +33,8 @@ type resultSet struct {
 	err     error             // the error to report after the last row
 }
 
+// open starts reading r.live. Inside a run, it also registers r with the statement, so that the library can call
+// Buffer.
 func (r *rows) open(statement *localtx.Statement) {
 	r.addResultSet()
 	if r.statement = statement; statement != nil {
@@ -42,7 +48,8 @@ func (r *rows) addResultSet() {
 	r.sets = append(r.sets, &resultSet{columns: columns})
 }
 
-// read reads the next row of live. At the end of a result set it moves to the next one, and returns false.
+// read reads the next row of live. At the end of a result set, it moves to the next set or closes live, and returns
+// false. seen is true if the application itself is reading, and false while buffering.
 func (r *rows) read(row []driver.Value, seen bool) bool {
 	set := r.sets[len(r.sets)-1]
 	if r.live.Next() {
@@ -56,6 +63,7 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 			return true
 		}
 	}
+
 	if set.err = cmp.Or(set.err, r.live.Err()); set.err != nil {
 		r.finish(set.err, seen)
 	} else if r.live.NextResultSet() {
@@ -67,8 +75,10 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 	return false
 }
 
-// finish frees the connection for the next statement. Pass seen as true if err is returned to the application. An error
-// that the application never sees prevents the commit.
+// finish closes the real rows, which frees the connection, and records the query's result.
+//
+// seen says whether err is being returned to the application. A query can fail in rows that the application never
+// reads. The application then believes that the query succeeded, so an unseen error prevents the commit.
 func (r *rows) finish(err error, seen bool) {
 	if closeErr := r.live.Close(); err == nil {
 		// If a cancelled context already closed the rows, Close returns nil, so check Err too.
@@ -82,12 +92,13 @@ func (r *rows) finish(err error, seen bool) {
 	}
 }
 
+// Buffer reads all remaining result sets into memory. The library calls it when another statement needs the connection.
 func (r *rows) Buffer() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for r.live != nil {
 		set := r.sets[len(r.sets)-1]
-		if set.types == nil {
+		if set.types == nil { // the types are unavailable once live has moved on
 			set.types, _ = r.live.ColumnTypes()
 		}
 		if row := make([]driver.Value, len(set.columns)); r.read(row, false) {
@@ -96,6 +107,8 @@ func (r *rows) Buffer() {
 	}
 }
 
+// Next returns a buffered row if there is one. Otherwise it reads from the connection, unless live has already moved
+// past the application's result set.
 func (r *rows) Next(row []driver.Value) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -119,6 +132,7 @@ func (r *rows) endWith(err error) error {
 	return cmp.Or(err, io.EOF)
 }
 
+// HasNextResultSet also returns true if an error is pending, so that NextResultSet gets to report it.
 func (r *rows) HasNextResultSet() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -128,6 +142,8 @@ func (r *rows) HasNextResultSet() bool {
 func (r *rows) NextResultSet() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// Skip the unread rows of the current set.
 	for r.live != nil && len(r.sets) == 1 {
 		r.read(make([]driver.Value, len(r.sets[0].columns)), true)
 	}
@@ -153,6 +169,7 @@ func (r *rows) Columns() []string {
 	return r.sets[0].columns
 }
 
+// column returns the type of column i in the current result set, or an empty type if it is no longer available.
 func (r *rows) column(i int) *sql.ColumnType {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -17,10 +17,11 @@ import (
 
 // sharedStmt is a statement prepared on the application's pool, and shared by all conns that prepare the same SQL.
 type sharedStmt struct {
-	users int // guarded by connector.mu
+	users int // the number of stmts that refer to it; guarded by connector.mu
 	stmt  atomic.Pointer[sql.Stmt]
 }
 
+// get returns the statement, preparing it on first use. If two goroutines race, the loser closes its copy.
 func (s *sharedStmt) get(ctx context.Context, db *sql.DB, text string) (*sql.Stmt, error) {
 	if s.stmt.Load() == nil {
 		stmt, err := db.PrepareContext(ctx, text)
@@ -34,11 +35,13 @@ func (s *sharedStmt) get(ctx context.Context, db *sql.DB, text string) (*sql.Stm
 	return s.stmt.Load(), nil
 }
 
-// stmt is a prepared statement on a conn. Each execution is routed according to its own context.
+// stmt is a prepared statement on a conn, the wrapper's stand-in for a connection. Each execution is routed according
+// to its own context. It uses shared if any of the pool's connections will do, and bound if it must run on a particular
+// connection or transaction.
 type stmt struct {
 	conn   *conn
 	text   string
-	loan   int // the value of conn.loans when the statement was prepared
+	loan   int // the checkout of conn during which it was prepared; see conn.loans
 	shared *sharedStmt
 
 	// The statement as prepared on a real connection, and the session and target that it is bound to.
@@ -61,11 +64,12 @@ func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, 
 	s := &stmt{conn: c, text: text, loan: c.loans, shared: c.shared[text]}
 	s.shared.users++
 	c.mu.Unlock()
+
 	switch {
-	case c.savepoint != nil, c.tx == nil && request.From(ctx) != nil:
-	case c.borrowed == nil:
+	case c.savepoint != nil, c.tx == nil && request.From(ctx) != nil: // in a run
+	case c.borrowed == nil: // not tied to a real connection, so prepare it on the application's pool
 		_, err = s.shared.get(ctx, c.db, text)
-	default:
+	default: // prepare it on the real connection or transaction that this conn is using
 		err = c.outside(ctx, func(t target) error { _, err := s.bind(ctx, c.borrowed, t, nil); return err })
 	}
 	if err != nil {
@@ -75,20 +79,26 @@ func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, 
 	return s, nil
 }
 
-// bind returns the statement prepared on t, which is either the session or its transaction.
+// bind returns the statement as prepared on t, which is either the given session or a transaction in that session. It
+// prepares the statement again if it was last bound to something else. inRun is nil outside a run.
 func (s *stmt) bind(ctx context.Context, on *session, t target, inRun *localtx.Statement) (_ *sql.Stmt, err error) {
 	if s.bound != nil && s.target == t {
 		return s.bound, nil
 	}
-	if s.inRun == nil { // inside a run, the branch closes the old statement
+
+	// Close the previous statement, unless it is on a branch's connection, which may be busy. The branch closes its
+	// statements when it releases the connection.
+	if s.inRun == nil {
 		_ = s.unbind()
 	}
+
 	var bound *sql.Stmt
 	if tx, ok := t.(*sql.Tx); ok && s.shared.stmt.Load() != nil {
 		bound = tx.StmtContext(ctx, s.shared.stmt.Load())
 	} else if bound, err = t.PrepareContext(ctx, s.text); err != nil {
 		return nil, err
 	}
+
 	s.bound = bound
 	s.session = on
 	s.target = t
@@ -97,6 +107,7 @@ func (s *stmt) bind(ctx context.Context, on *session, t target, inRun *localtx.S
 	return bound, nil
 }
 
+// unbind closes the statement on the real connection, if there is one.
 func (s *stmt) unbind() error {
 	bound := s.bound
 	if s.bound = nil; bound == nil {
@@ -106,13 +117,17 @@ func (s *stmt) unbind() error {
 	return bound.Close()
 }
 
+// Close closes the bound statement, and also the shared one if this was its last user.
 func (s *stmt) Close() (err error) {
 	c := s.conn
 	if s.inRun == nil {
 		err = s.unbind()
 	} else if s.loan == c.loans {
+		// The statement is on a branch's connection, so wait until that is idle. If the request has ended, or the conn
+		// has been returned to the pool since, the branch closes the statement when it releases the connection.
 		_ = s.inRun.WhenIdle(func() error { err = s.unbind(); return nil })
 	}
+
 	c.mu.Lock()
 	s.shared.users--
 	last := s.shared.users == 0
@@ -120,12 +135,14 @@ func (s *stmt) Close() (err error) {
 		delete(c.shared, s.text)
 	}
 	c.mu.Unlock()
+
 	if shared := s.shared.stmt.Load(); last && shared != nil {
 		return errors.Join(err, shared.Close())
 	}
 	return err
 }
 
+// NumInput returns -1, which leaves checking the number of arguments to the real driver.
 func (s *stmt) NumInput() int { return -1 }
 
 func (s *stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {

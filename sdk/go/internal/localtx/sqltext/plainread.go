@@ -31,7 +31,7 @@ func (postgres) isPlainRead(ts tokens) bool {
 
 	for i, t := range ts {
 		isCall := ts.at(i+1).is("(") && (t.kind == word || t.kind == quotedName)
-		if t.is("into") || isCall && !isHarmless(ts, i) {
+		if t.is("into") || isCall && !isHarmless(ts, i) { // SELECT INTO creates a table
 			return false
 		}
 	}

@@ -1,8 +1,9 @@
 package sqltext
 
-// postgres is the grammar of PostgreSQL.
+// postgres implements grammar for PostgreSQL. Its methods record what a statement may do in the fields of Traits.
 type postgres struct{}
 
+// next reads one token. It returns the zero token for whitespace and comments.
 func (postgres) next(s *scanner) token {
 	switch {
 	case s.skip("--"):
@@ -11,7 +12,7 @@ func (postgres) next(s *scanner) token {
 		s.skipNestedComment()
 	case s.skip("'"):
 		return token{literal, s.quoted('\'', false)}
-	case s.skip("E'"), s.skip("e'"):
+	case s.skip("E'"), s.skip("e'"): // only these strings treat a backslash as an escape
 		return token{literal, s.quoted('\'', true)}
 	case s.skip(`"`):
 		return token{quotedName, s.quoted('"', false)}
@@ -23,15 +24,17 @@ func (postgres) next(s *scanner) token {
 	return token{}
 }
 
+// command classifies a statement that the shared rules do not recognize. An unknown command is assumed to write.
 func (g postgres) command(a *analysis, ts tokens) {
 	switch verb, second := ts.at(0), ts.at(1); {
 	case verb.is("end", "abort"), verb.is("close", "reset", "discard") && second.is("all"):
+		// END and ABORT mean COMMIT and ROLLBACK. The other three would clear session state that protects the branch.
 		a.Control = true
 	case verb.is("notify", "listen", "unlisten"):
 		a.Notify = true
 	case verb.is("set", "reset") && !second.is("constraints"):
 		a.set(ts.from(1))
-	case verb.is("do"):
+	case verb.is("do"): // the body of a DO block is a string literal that contains more code
 		a.Write = true
 		for _, t := range ts {
 			if t.kind == literal {
@@ -43,7 +46,8 @@ func (g postgres) command(a *analysis, ts tokens) {
 	}
 }
 
-// block analyzes the body of a DO statement.
+// block scans the PL/pgSQL body of a DO statement for function calls, setting changes and notifications. A keyword
+// counts only at the start of a statement, so that the SET in an UPDATE is not taken for a setting.
 func (g postgres) block(a *analysis, ts tokens) {
 	a.clauses(ts)
 	for i, t := range ts {
@@ -54,8 +58,11 @@ func (g postgres) block(a *analysis, ts tokens) {
 	}
 }
 
+// clause does nothing, because the shared rules cover all the PostgreSQL clauses that matter.
 func (postgres) clause(*analysis, tokens, int) {}
 
+// call recognizes the built-in functions that notify, lock or change a setting. rest contains the tokens after the
+// opening parenthesis.
 func (postgres) call(a *analysis, function string, rest tokens) {
 	switch function {
 	case "pg_notify":
@@ -65,7 +72,7 @@ func (postgres) call(a *analysis, function string, rest tokens) {
 	case "pg_advisory_unlock", "pg_advisory_unlock_shared", "pg_advisory_unlock_all":
 		a.AdvisoryUnlock = true
 	case "pg_advisory_xact_lock", "pg_advisory_xact_lock_shared", "pg_try_advisory_xact_lock", "pg_try_advisory_xact_lock_shared":
-		a.Write = true
+		a.Write = true // like a row lock, this lock must last until the commit
 	case "set_config":
 		a.setConfig(rest.arguments())
 	}

@@ -14,11 +14,14 @@ import (
 // set analyzes the tokens that follow PostgreSQL's SET or RESET.
 func (a *analysis) set(ts tokens) {
 	local := false
+
+	// LOCAL or SESSION is the scope, except in SET SESSION AUTHORIZATION and in a name such as session.user_id.
 	if hasScope := ts.at(0).is("local", "session") && !ts.at(1).is("authorization", "."); hasScope {
 		local = ts[0].is("local")
 		ts = ts[1:]
 	}
 
+	// The name is usually the next word. It can also be dotted, as in app.tenant, or implied by special syntax.
 	name := ts.at(0).name()
 	switch {
 	case ts.at(1).is("."):
@@ -47,7 +50,7 @@ func (a *analysis) set(ts tokens) {
 // isolation extracts the isolation level from any form of SET.
 func (a *analysis) isolation(ts tokens) {
 	for i, t := range ts {
-		switch value := ts.at(i + 2); {
+		switch value := ts.at(i + 2); { // the token after "=" or TO
 		case t.is("isolation"):
 			mode, _ := transactionMode(ts[i:])
 			a.Isolation = mode.Isolation
@@ -70,15 +73,17 @@ func (a *analysis) setConfig(arguments []tokens) {
 		a.setting(name, true)
 	case "false", "f", "off", "no", "n", "0":
 		a.setting(name, false)
-	default:
+	default: // the scope is computed at run time, so assume that both the session and the transaction are affected
 		a.Session = true
 		a.UnknownSetting = true
 	}
 }
 
+// setting records a change to one setting, for the transaction if local is true and for the session otherwise. name is
+// empty if the SQL does not reveal it.
 func (a *analysis) setting(name string, local bool) {
 	a.Session = a.Session || !local
-	a.OwnWait = a.OwnWait || name == "lock_timeout"
+	a.OwnWait = a.OwnWait || name == "lock_timeout" // the application sets its own lock timeout
 
 	switch {
 	case !validSetting(name):
@@ -98,7 +103,7 @@ func validSetting(name string) bool {
 
 // constant returns the value of a literal or parameter in lower case, or "" for any other expression.
 func (a *analysis) constant(expression tokens) string {
-	hasCast := len(expression) == 4 && expression[1].is(":") && expression[2].is(":")
+	hasCast := len(expression) == 4 && expression[1].is(":") && expression[2].is(":") // as in $1::text
 	if len(expression) != 1 && !hasCast {
 		return ""
 	}
@@ -116,7 +121,8 @@ func (a *analysis) constant(expression tokens) string {
 	return ""
 }
 
-// argument returns the value of $position, or nil. It skips leading pgx options, which database/sql also passes on.
+// argument returns the value of $position, or nil. pgx accepts options such as a QueryExecMode before the real
+// arguments, even through database/sql, so those are skipped.
 func (a *analysis) argument(position int) any {
 	args := a.args
 	for len(args) > 0 && args[0] != nil && strings.HasPrefix(reflect.TypeOf(args[0]).String(), "pgx.") {

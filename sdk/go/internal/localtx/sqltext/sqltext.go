@@ -71,13 +71,14 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 		}
 	}
 
-	// Settings are saved only between executions. If one batch changes a setting in both scopes, the library cannot see
-	// the value to restore.
+	// The library can save a setting's value before or after a batch, but not in the middle. If one batch runs SET and
+	// then SET LOCAL on the same setting, the value to restore after the transaction is never visible.
 	for _, name := range a.LocalSettings {
 		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}
 
-	// Likewise, the library cannot keep a lock that one batch both takes and releases.
+	// Likewise, if one batch takes and releases an advisory lock, the library has no chance to extend the lock until
+	// the global commit.
 	a.SessionLock = a.SessionLock || a.AdvisoryLock && a.AdvisoryUnlock
 
 	a.PlainRead = onlyPlainReads && a.Read && !a.hasEffect()
@@ -102,10 +103,11 @@ type grammar interface {
 
 var grammars = [...]grammar{branch.PostgresSyntax: postgres{}, branch.MySQLSyntax: mysql{}}
 
+// analysis accumulates the traits of a batch while its statements are scanned.
 type analysis struct {
 	Traits
 	grammar grammar
-	args    []any
+	args    []any // the arguments of the SQL being scanned
 }
 
 // command classifies a statement by its first words.
@@ -135,7 +137,7 @@ func (a *analysis) command(ts tokens) {
 	case verb.is("rollback") && (second.is("to") || ts.at(2).is("to")):
 		a.savepoint(RollbackTo, ts)
 	case verb.is("commit", "rollback"), verb.is("begin") && !second.is("not"), verb.is("start", "prepare") && second.is("transaction"):
-		a.Control = true
+		a.Control = true // the exception above is MariaDB's BEGIN NOT ATOMIC, which only starts a block
 	case verb.is("set") && second.is("transaction"):
 		a.Write = true
 	default:
@@ -157,7 +159,7 @@ func (a *analysis) clauses(ts tokens) {
 		}
 
 		switch {
-		case t.is("update", "share") && before.is("for", "key", "in"):
+		case t.is("update", "share") && before.is("for", "key", "in"): // a locking read, such as FOR UPDATE
 			a.Write = true
 		case t.is("insert", "update", "delete"), t.is("merge") && after.is("into"):
 			a.Write = true

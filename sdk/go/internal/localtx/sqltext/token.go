@@ -76,11 +76,13 @@ func tokenize(text string, g grammar) tokens {
 	return result
 }
 
+// scanner consumes SQL text from the front. rest is the part that has not been read yet.
 type scanner struct {
 	rest         string
 	inExecutable bool // inside /*! */, whose content MariaDB and MySQL execute
 }
 
+// unquoted reads a word or a single symbol. It returns the zero token for whitespace.
 func (s *scanner) unquoted() token {
 	if text := s.takeWhile(func(c byte) bool { return inWord(c) || c == '$' }); text != "" {
 		return token{word, strings.ToLower(text)}
@@ -96,7 +98,7 @@ func (s *scanner) quoted(quote byte, backslashEscapes bool) string {
 	for i := 0; i < len(s.rest); i++ {
 		switch c := s.rest[i]; {
 		case c == '\\' && backslashEscapes, c == quote && i+1 < len(s.rest) && s.rest[i+1] == quote:
-			i++
+			i++ // skip an escaped character, or the second half of a doubled quote
 		case c == quote:
 			return s.take(i + 1)[:i]
 		}
@@ -159,7 +161,7 @@ func inWord(c byte) bool {
 // statements splits at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
 func (ts tokens) statements() (result []tokens) {
 	start := 0
-	depth := 0
+	depth := 0 // the number of open BEGIN ATOMIC and CASE constructs, both of which close with END
 	for i, t := range ts {
 		switch {
 		case t.is("begin") && ts.at(i+1).is("atomic") && ts.at(start).is("create"), depth > 0 && t.is("case"):
