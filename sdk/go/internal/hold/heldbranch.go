@@ -27,9 +27,8 @@ type heldCall struct {
 
 	// The remaining fields are set when the call ends. The branch itself tracks only the current call, so they preserve
 	// what is needed later, for example to decide whether the branch must be prepared.
-	ended   bool // the call has finished
-	wrote   bool // the call may have written or locked rows
-	watched bool // the service needs this branch's outcome for callbacks, so it must be prepared even without writes
+	ended bool // the call has finished
+	wrote bool // the call may have written or locked rows
 
 	// lostLocks means that the call locked rows, as with SELECT FOR UPDATE, and then released the locks by rolling back
 	// its local transaction. The caller may still rely on those locks, so later calls must not write.
@@ -119,7 +118,6 @@ func (h *Hold) EndCall() error {
 		call := &b.calls[len(b.calls)-1]
 		call.ended = true
 		call.wrote = b.Writes.Wrote
-		call.watched = b.Watched
 		call.lostLocks = lostLocks
 		b.setCalls(b.calls) // recompute the derived fields
 	}
@@ -153,11 +151,10 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 }
 
 // handOverForPrepare assigns the branch to the caller's final request, which prepares the hold. That request runs no
-// statements, so the branch would look read-only and skip the prepare. Merging the flags of all calls prevents that.
+// statements, so the branch would look read-only and skip the prepare. Carrying over the writes prevents that.
 func (b *heldBranch) handOverForPrepare(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {
 		b.Writes.Wrote = b.Writes.Wrote || call.wrote
-		b.Watched = b.Watched || call.watched
 	}
 }

@@ -140,7 +140,7 @@ func (in *Incoming) onlyRead() (bool, error) {
 		if err != nil {
 			return false, r.Failures.Fail(b.Lost)
 		}
-		wrote = wrote || mayHaveWritten || b.Watched
+		wrote = wrote || mayHaveWritten
 	}
 	return !wrote && !r.Effects.callsHaveWritten(), nil
 }
