@@ -28,9 +28,9 @@ type Options struct {
 	// the wait for a connection is limited; see connect.
 	MayBlockOthers bool
 
-	// TakePlace is set only for a held branch, which keeps its connection between calls. A pool allows a limited number
-	// of these, and TakePlace waits for a free slot.
-	TakePlace func(context.Context) (free func(), err error)
+	// TakeSlot is set only for a held branch, which keeps its connection between calls. A pool allows a limited number
+	// of these, and TakeSlot waits for a free slot.
+	TakeSlot func(context.Context) (free func(), err error)
 
 	// Savepoints returns the SQL that sets the branch's initial savepoints. It is sent right after the transaction
 	// starts, in the same round trip if the dialect allows that.
@@ -42,7 +42,7 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 	for tries := 1; ; tries++ {
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, connectCtx: ctx}
 		b.chooseIsolation(options.Declared, options.Asked)
-		if options.TakePlace != nil {
+		if options.TakeSlot != nil {
 			b.Depth = 1 // a held branch has one savepoint per call, and this is its first call
 		}
 
@@ -90,7 +90,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	}
 
 	if b.IsHeld() {
-		b.freePlace, err = options.TakePlace(limited)
+		b.freeSlot, err = options.TakeSlot(limited)
 	}
 	if err == nil {
 		b.tenant = b.Pool.tenant(ctx)

@@ -68,7 +68,7 @@ type Branch struct {
 	connectCtx context.Context // the context with which Conn was acquired
 	tenant     string          // the tenant in connectCtx
 	discard    bool            // Conn must be closed instead of returning to the pool
-	freePlace  func()          // frees the slot taken under the pool's limit on held branches; may be nil
+	freeSlot   func()          // frees the slot taken under the pool's limit on held branches; may be nil
 
 	begun         bool // the database transaction was started successfully
 	state         state
@@ -197,8 +197,8 @@ func (b *Branch) Release() {
 		b.Conn = nil
 		b.discard = false
 	}
-	if b.freePlace != nil {
-		b.freePlace()
-		b.freePlace = nil
+	if b.freeSlot != nil {
+		b.freeSlot()
+		b.freeSlot = nil
 	}
 }

@@ -49,7 +49,7 @@ type Pool struct {
 	// receipts caches each connection's latest receipt, which lets the next prepare skip a round trip.
 	receipts lastReceipts
 
-	places sync.Map // maps a limit to its semaphore; see Places
+	slots sync.Map // maps a limit to its semaphore; see HoldSlots
 }
 
 // ParticipantName returns the name of the pool's participant, or "" while that is unknown.
@@ -73,10 +73,10 @@ func (p *Pool) SameAs(other *Pool) bool {
 	return p.Key == other.Key && p.Participant == other.Participant
 }
 
-// Places returns the semaphore that limits how many of the pool's connections may be held between calls. Services with
-// the same limit share it.
-func (p *Pool) Places(limit int) chan struct{} {
-	semaphore, _ := p.places.LoadOrStore(limit, make(chan struct{}, limit))
+// HoldSlots returns the semaphore that limits how many of the pool's connections may be held between calls.
+// Services with the same limit share it.
+func (p *Pool) HoldSlots(limit int) chan struct{} {
+	semaphore, _ := p.slots.LoadOrStore(limit, make(chan struct{}, limit))
 	return semaphore.(chan struct{})
 }
 

@@ -86,8 +86,8 @@ func (h *Hold) Borrow(ctx context.Context, scope *localtx.Scope, p *branch.Pool,
 // beginBranch begins the hold's branch in p, with the current request as its first call.
 func (h *Hold) beginBranch(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
 	// A held branch occupies a connection between calls, so each pool allows only a limited number of them. The branch
-	// calls TakePlace to wait for a free slot before it takes a connection.
-	options.TakePlace = func(ctx context.Context) (func(), error) { return acquireSlot(ctx, p, h.holder.maxHolds) }
+	// calls TakeSlot to wait for a free slot before it takes a connection.
+	options.TakeSlot = func(ctx context.Context) (func(), error) { return acquireSlot(ctx, p, h.holder.maxHolds) }
 	begun, err := localtx.BeginBranch(ctx, scope, p, options)
 	if err != nil {
 		return nil, err

@@ -39,10 +39,10 @@ func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), e
 			"raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
 	}
 
-	places := p.Places(limit) // a semaphore with one element per held branch
+	slots := p.HoldSlots(limit) // a semaphore with one element per held branch
 	select {
-	case places <- struct{}{}:
-		return func() { <-places }, nil
+	case slots <- struct{}{}:
+		return func() { <-slots }, nil
 	case <-ctx.Done():
 		return nil, fmt.Errorf("the pool was at its limit of max holds (%d); raise ServiceConfig.MaxHolds or the pool's size: %w", limit, ctx.Err())
 	}

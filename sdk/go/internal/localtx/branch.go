@@ -93,9 +93,9 @@ type callState struct {
 func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options branch.Options) (_ *Branch, err error) {
 	b := &Branch{scope: scope}
 	options.Savepoints = func(d *branch.Dialect) (statements []string) {
-		// TakePlace is set only for a branch in a hold. There, each call gets a savepoint too, so that it can be
+		// TakeSlot is set only for a branch in a hold. There, each call gets a savepoint too, so that it can be
 		// undone.
-		if held := options.TakePlace != nil; held {
+		if held := options.TakeSlot != nil; held {
 			statements = []string{callSavepoint(1)}
 		}
 		return append(statements, b.presetTxSavepoint(d)...)
