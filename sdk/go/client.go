@@ -106,7 +106,7 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Option) (Result, error) {
 	switch {
 	case request.From(ctx) != nil:
-		return Result{}, &Error{Message: "Submit inside a run would commit alone; use AddBranch, or a context of concordat.Outside if it may commit alone"}
+		return Result{}, &Error{Message: "Submit inside a run would commit independently; use AddBranch, or a context from concordat.Outside if it may commit independently"}
 	case len(branches) == 0:
 		return Result{}, &Error{Reason: "INVALID_ARGUMENT", Message: "Submit needs 1 to 64 branches, got none"}
 	}

@@ -61,7 +61,7 @@ func TestEndOfAHoldAndPatternsWithMethods(t *testing.T) {
 
 	// Here the router answers OPTIONS before the middleware sees it.
 	_, err = w.Transaction(background, fetchAll(serve(t, mux)+"/orders"), WithHold())
-	mentions(t, err, "let that pass OPTIONS")
+	mentions(t, err, "Configure it to forward OPTIONS")
 
 	ended, cancel := context.WithCancel(background)
 	cancel()

@@ -213,7 +213,7 @@ var (
 	// optOut matches a remedy that takes work out of the transaction.
 	optOut = regexp.MustCompile(`(?i)concordat\.(outside|lenient|ignore)\b|\boutside\(\)|as outside work|"OUTSIDE": True|BEAN\.enabled=false|` +
 		`incoming(=|: | to )['"]?ignore|suspension=commit-alone`)
-	priceOfOptOut = regexp.MustCompile(`commits? alone|survive a rollback`)
+	priceOfOptOut = regexp.MustCompile(`commits? (independently|outside the transaction)|survive a rollback`)
 )
 
 // Users follow the first remedy that makes an error go away. One that gives up atomicity must come last, and say so.
@@ -236,7 +236,7 @@ func TestOptOutsComeLast(t *testing.T) {
 			found++
 			for _, sentence := range sentences[first:] {
 				if !priceOfOptOut.MatchString(sentence) {
-					t.Errorf("%s: put the remedy that leaves the transaction last, and say what will then commit alone: %q", s.path, l.text)
+					t.Errorf("%s: put the remedy that leaves the transaction last, and say what will then commit independently: %q", s.path, l.text)
 				}
 			}
 		}

@@ -68,16 +68,16 @@ func TestSiteSearchForPastedErrors(t *testing.T) {
 			"or has no free thread for this transaction (POST http://payments:8080)",
 		"call-still-in-progress": "concordat: rollback-only: transaction k3x9: the service cannot commit: a call is still in progress: " +
 			"wait for all calls before you return",
-		"missing-receipt": "ConcordatException$MissingReceipt: transaction llhafb2p3ugqempozdnu: the response has no valid Concordat-Receipts, " +
-			"so its work may have been committed alone (POST http://seats/book: 200). Add Concordat to that service, let a cache in front of it " +
-			"pass requests with the header Concordat-Transaction, or wrap the call in Concordat.outside if its work may commit alone " +
-			"(in Spring, concordat.excluded-clients excludes a whole client)",
-		"no-signing-key": "ValueError: this service has no signing key, but a route takes part in transactions: set CONCORDAT_SIGNING_KEYS " +
-			"or the option signing_keys. In a test, turn on concordat.testing before the application starts",
+		"missing-receipt": "ConcordatException$MissingReceipt: transaction llhafb2p3ugqempozdnu: the response has no valid Concordat-Receipts " +
+			"header, so the service's work may have committed outside the transaction (POST http://seats/book: 200). Add Concordat to that service, " +
+			"bypass any cache for requests with the Concordat-Transaction header, or wrap the call in Concordat.outside if its work may commit " +
+			"independently (in Spring, concordat.excluded-clients excludes a whole client)",
+		"no-signing-key": "ValueError: this service has no signing key, but a route takes part in transactions: set CONCORDAT_SIGNING_KEYS or " +
+			"the signing_keys option. In a test, turn on concordat.testing before the application starts",
 		"transaction-too-large": "transaction q7c2mmw4: a transaction can call one service at most 64 times; do more in each call",
-		"unwrapped-pool-or-client": "2027/01/04 10:11:12 concordat: POST /orders has succeeded in transaction x81kq without a wrapped pool or a call. " +
-			"If it has written, that has committed outside the transaction: wrap the pool, and pass the request's context to every statement " +
-			"(with gin: c.Request.Context()). This is logged once for each route",
+		"unwrapped-pool-or-client": "2027/01/04 10:11:12 concordat: POST /orders succeeded in transaction x81kq without using a wrapped pool or calling a " +
+			"service. Anything that it wrote was committed outside the transaction: wrap the pool, and pass the request's context to every statement (with " +
+			"gin: c.Request.Context()). This is logged once for each route",
 		"unsupported-driver-features": "concordat: savepoint sp_1742 does not exist in this transaction",
 		"not-set-up":                  `transaction zz41p: the database is not set up for this user: ERROR: permission denied for schema concordat`,
 		"client-not-configured":       `TypeError: the node "tc-1.internal" is not a URL such as https://HOST:7201`,

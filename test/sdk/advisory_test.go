@@ -165,7 +165,7 @@ var sessionLockCases = []Case{
 			{"still held", []Step{lock, lock, y.Add(1), unlock}},
 			{"ended before", []Step{rolledBack("b", lock, advisory("unlock_all", "")), Begin("b", lock, y.Add(1), unlock)}},
 			{"ended before", []Step{rolledBack("b", lock, unlock, unlock)}},
-			{"of their own", []Step{Exec("b", fmt.Sprintf("DO $$ BEGIN PERFORM pg_advisory_lock(%[1]s); PERFORM pg_advisory_unlock(%[1]s); END $$", key))}},
+			{"as separate statements", []Step{Exec("b", fmt.Sprintf("DO $$ BEGIN PERFORM pg_advisory_lock(%[1]s); PERFORM pg_advisory_unlock(%[1]s); END $$", key))}},
 			{"snapshot", []Step{serializable("b", lock, y.Add(1), unlock)}},
 			{"overlap", []Step{Begin("b", lock, separate(Begin("b", lock, unlock)), unlock)}},
 		} {

@@ -17,7 +17,7 @@ var secondCallCases = []Case{
 	{Name: "L3/a second call to a database fails at once, on any row", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("b")
 		for _, second := range []Step{c.Row("b").Add(1), x.Add(1), x.Read()} {
-			c.Transaction(c.Call(x.Add(1)), Try(c.Call(second))).Fails("second-call", c.B.Participants[0], "option hold").Yields("second-call").Ran(1)
+			c.Transaction(c.Call(x.Add(1)), Try(c.Call(second))).Fails("second-call", c.B.Participants[0], "hold option").Yields("second-call").Ran(1)
 			x.Unlocked()
 		}
 	}},
@@ -25,7 +25,7 @@ var secondCallCases = []Case{
 		x := c.Row("b")
 		run := c.NewRun()
 		run.Call(x.Add(1)).OK()
-		run.Call(Try(x.Add(1))).Answers(409, "failed second-call "+c.B.Participants[0]).Says("option hold")
+		run.Call(Try(x.Add(1))).Answers(409, "failed second-call "+c.B.Participants[0]).Says("hold option")
 		run.Release()
 	}},
 	{Name: "L3/the caller's statement after a call to its database is a second call", Layer: ProtocolRule, Run: func(c *C) {
@@ -158,7 +158,7 @@ var aloneCases = []Case{
 	}},
 	{Name: "L4/a successful request that should write but does no work is logged once for each route", Layer: ProtocolRule, Run: func(c *C) {
 		warnings := func(request string) int {
-			return len(regexp.MustCompile(strings.Replace(request, " ", " '?", 1)+"'? has succeeded").FindAllString(c.App.Tail(math.MaxInt32), -1))
+			return len(regexp.MustCompile(strings.Replace(request, " ", " '?", 1)+"'? succeeded").FindAllString(c.App.Tail(math.MaxInt32), -1))
 		}
 
 		// A GET, a read, a call, a failure or a redirect raises no suspicion. No other case uses this route.

@@ -44,7 +44,7 @@ var refusalSays = map[feature]string{
 	undeclaredSetting:  "declare",
 	readOnlyWrite:      "read-only",
 	sharedSnapshot:     "snapshot",
-	viewWrite:          "a read has written",
+	viewWrite:          "a read had a side effect",
 	viewSetting:        "shared its savepoint",
 	ignoredError:       "ignored a later error",
 }

@@ -259,7 +259,7 @@ func undecided(id string) map[string]string {
 var chosenIDCases = []Case{
 	{Name: "L10/advice: only the outermost function chooses an id, unless a nested one may commit alone", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
-		c.Transaction(chosen(Unique(IDPrefix), x.Add(1))).Fails(Any, "commit alone")
+		c.Transaction(chosen(Unique(IDPrefix), x.Add(1))).Fails(Any, "commit independently")
 		c.Script(chosen(Unique(IDPrefix), Transaction(x.Add(2)))).OK()
 		c.Transaction(Outside(chosen(Unique(IDPrefix), x.Add(4))), Fail(500)).Fails("other", "failed on purpose")
 		x.Is(106)

@@ -79,7 +79,7 @@ var goCases = []Case{
 	{Name: "Go/a serializable run goes on after a gRPC call without a response, but not after a failed one", Once: true, Run: func(c *C) {
 		nobody := Op("grpc").With("to", []string{fmt.Sprint("127.0.0.1:", freePort(c))})
 		c.Script(Serializable(Try(nobody))).OK("other")
-		c.Script(Serializable(Try(Op("grpc", c.Row("a").Read(), Fail(500)).With("isolation", "serializable")))).Fails("rollback-only", "option hold")
+		c.Script(Serializable(Try(Op("grpc", c.Row("a").Read(), Fail(500)).With("isolation", "serializable")))).Fails("rollback-only", "hold option")
 	}},
 	{Name: "Go/gRPC calls find their hold, and end it past the application's interceptors", Run: func(c *C) {
 		x := c.Row("a")

@@ -316,7 +316,7 @@ var javaCases = []Case{
 	}},
 	{Name: "Spring/an asynchronous response fails with advice", Layer: AdapterRule, Run: func(c *C) {
 		r := c.NewRun().Post("/async").Answers(500, "failed rollback-only")
-		c.Check(strings.Contains(string(r.Body), "its other thread may have committed alone"), "%v", r.Message)
+		c.Check(strings.Contains(string(r.Body), "its other thread may have committed outside the transaction"), "%v", r.Message)
 		c.Post("/async", nil).OK()
 
 		x := c.Row("a")

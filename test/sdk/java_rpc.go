@@ -122,7 +122,7 @@ var javaRPCCases = []Case{
 	}},
 	{Name: "RPC/an asynchronous response fails with advice", Only: withRPC, Thorough: true, Run: func(c *C) {
 		late := map[bool]string{true: "Late", false: "late"}[strings.HasSuffix(c.Variant, "grpc")]
-		c.Transaction(Try(rpcTo(c, c.App)(c.Row("a").Add(1)).With("how", late))).Fails("rollback-only", "asynchronous", "may have committed alone", "before the method returns")
+		c.Transaction(Try(rpcTo(c, c.App)(c.Row("a").Add(1)).With("how", late))).Fails("rollback-only", "asynchronous", "may have committed outside the transaction", "before the method returns")
 
 		x := c.Row("a")
 		inTime := rpcTo(c, c.App)(x.Add(1))

@@ -121,7 +121,7 @@ var pythonCases = []Case{
 
 		for _, refused := range []Result{c.Request(x.Add(1), Try(read)), c.Holding(c.Call(x.Add(1)), c.Call(Try(read)))} {
 			message := refused.Fails("rollback-only", advice...).Fails(Any, "use only one", "does not validate its reads").Ran(1).Error.Message
-			c.Check(!strings.Contains(message, "option hold"), "a hold cannot help: %s", message)
+			c.Check(!strings.Contains(message, "hold option"), "a hold cannot help: %s", message)
 		}
 		c.Request(x.Add(1), x.Read(), readAsAdvised).OK("101", "100")
 		x.Is(101)

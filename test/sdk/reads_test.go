@@ -17,7 +17,7 @@ func protectedLevel(c *C) string { return c.Dialect("repeatable-read", "serializ
 func (r Result) advisesOnly(want string) {
 	r.c.Helper()
 	message := r.Fails("second-call", want).Error.Message
-	for _, remedy := range []string{"option hold", "option independent", "longer timeout"} {
+	for _, remedy := range []string{"hold option", "independent option", "longer timeout"} {
 		r.c.Check(remedy == want || !strings.Contains(message, remedy), "the error also advises %q: %s", remedy, message)
 	}
 }
@@ -41,7 +41,7 @@ var protectedReadCases = []Case{
 			c.Call(Begin("b", x.Read()).With("isolation", protectedLevel(c))),
 			Try(c.Call(protectedCall(c, x.Read()), Fail(404))),
 		} {
-			c.Request(read, Try(c.Call(x.Add(1)))).Fails("second-call", c.B.Participants[0], "option hold").Ran(1)
+			c.Request(read, Try(c.Call(x.Add(1)))).Fails("second-call", c.B.Participants[0], "hold option").Ran(1)
 			x.Unlocked()
 		}
 	}},
@@ -65,7 +65,7 @@ var protectedReadCases = []Case{
 		} {
 			get := Try(protectedCall(c, lookUp, Fail(404)))
 			put := c.Call(x.Add(1))
-			c.Transaction(get, put).Fails("second-call", "option hold").Ran(1)
+			c.Transaction(get, put).Fails("second-call", "hold option").Ran(1)
 			x.Unlocked()
 
 			c.Holding(get, put).OK()
@@ -178,7 +178,7 @@ var protectedReadCases = []Case{
 		if c.Engine == MariaDB {
 			route = "/repeatable-read"
 		}
-		c.Transaction(Call(c.App.URL+route, Query("strict", x.Select())), c.Call(x.Add(1))).Fails("second-call", "option hold")
+		c.Transaction(Call(c.App.URL+route, Query("strict", x.Select())), c.Call(x.Add(1))).Fails("second-call", "hold option")
 	}},
 	{Name: "L3/reads: a write may follow a read on a read replica", On: []Engine{Postgres}, Once: true, Thorough: true, Run: func(c *C) {
 		x := c.Row("b")
@@ -197,10 +197,10 @@ var protectedReadCases = []Case{
 		x := c.Row("a")
 		itself := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
-			Result{Response{Message: response}, c}.Says("call-back", "independent", "can lose updates")
+			Result{Response{Message: response}, c}.Says("loops back", "independent", "can lose updates")
 			return response
 		})
-		c.Holding(c.Call(x.Add(1), Call(itself, Try(x.Add(1))))).Fails("second-call", "call-back")
+		c.Holding(c.Call(x.Add(1), Call(itself, Try(x.Add(1))))).Fails("second-call", "loops back")
 	}},
 	{Name: "L3/advice: a service and its caller on one database", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
@@ -208,10 +208,10 @@ var protectedReadCases = []Case{
 		c.Holding(c.Call(y.Add(1)), y.Add(1)).Fails("second-call", "same database", "can lose updates")
 
 		message := c.Transaction(c.Call(y.Add(1)), y.Add(1)).Fails("second-call", "same database", "in a caller").Error.Message
-		c.Check(!strings.Contains(message, "option hold"), "a hold cannot help: %s", message)
+		c.Check(!strings.Contains(message, "hold option"), "a hold cannot help: %s", message)
 
 		// If the caller comes first, the service cannot tell whose branch it has met.
-		c.Transaction(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "the caller", "same database", "the route's option independent", "in a caller")
+		c.Transaction(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "the caller", "same database", "the route's independent option", "in a caller")
 
 		z := c.Row("b")
 		route := c.App.URL + "/independent"
@@ -223,7 +223,7 @@ var protectedReadCases = []Case{
 	{Name: "L3/advice: a message has it once, although the service's response has it too", Once: true, Run: func(c *C) {
 		x, y := c.Rows()
 		for advice, result := range map[string]Result{
-			"option hold":   c.Transaction(c.Call(x.Add(1)), Try(c.Call(Try(x.Add(1))))),
+			"hold option":   c.Transaction(c.Call(x.Add(1)), Try(c.Call(Try(x.Add(1))))),
 			"same database": c.Holding(y.Add(1), Try(c.Call(Try(y.Add(1))))),
 		} {
 			message := result.Fails("second-call").Error.Message
@@ -235,13 +235,13 @@ var protectedReadCases = []Case{
 		other := stock(c)
 		write := c.Call(x.Add(1))
 		for _, calls := range [][]Step{{write, write}, {other.Call(write, write)}, {other.Call(write), write}, {write, other.Call(write)}} {
-			c.Script(Transaction(calls...).With("max_retries", 0)).advisesOnly("option hold")
+			c.Script(Transaction(calls...).With("max_retries", 0)).advisesOnly("hold option")
 			x.Unlocked()
 			c.Holding(calls...).OK()
 		}
 		x.Is(108)
 
-		c.Transaction(protectedCall(c, x.Read()), write).advisesOnly("option hold")
+		c.Transaction(protectedCall(c, x.Read()), write).advisesOnly("hold option")
 	}},
 	{Name: "L3/advice: a call that is repeated after a timeout needs a longer one", Once: true, Run: func(c *C) {
 		// The first of each two responses comes too late. Either the gateway repeats that call, or the client does.
@@ -286,9 +286,9 @@ var protectedReadCases = []Case{
 		other := stock(c)
 		for _, hold := range []bool{false, true} {
 			both := Transaction(c.Call(x.Add(1)), other.Call(y.Add(1))).With("hold", hold).With("max_retries", 0)
-			message := c.Script(both).Fails("second-call", "same database", "the route's option independent", "can lose updates").Error.Message
+			message := c.Script(both).Fails("second-call", "same database", "the route's independent option", "can lose updates").Error.Message
 			c.Check(!strings.Contains(strings.ToLower(message), "retr"), "a retry cannot help: %s", message)
-			c.Check(!strings.Contains(message, "option hold"), "a hold cannot help: %s", message)
+			c.Check(!strings.Contains(message, "hold option"), "a hold cannot help: %s", message)
 			c.Check(hold || strings.Contains(message, "services "+ServiceName+" and stock"), "the services are not named: %s", message)
 
 			c.Script(Transaction(Call(c.App.URL+"/independent", x.Add(1)), Call(other.URL+"/independent", y.Add(1))).With("hold", hold)).OK()

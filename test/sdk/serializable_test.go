@@ -52,7 +52,7 @@ func forwardSerializable(c *C, request *Message) *Message {
 }
 
 // cannotGoOn are words of the error after a response without a confirmation.
-const cannotGoOn = "a serializable transaction cannot go on"
+const cannotGoOn = "a serializable transaction cannot continue"
 
 // A case in which a prepared branch is stale runs alone, because all serializable branches of its database wait for that.
 var serializableCases = []Case{
@@ -198,7 +198,7 @@ var serializableCases = []Case{
 		x, y := newLoneRow(c, "a"), newLoneRow(c, "b")
 		findsNoRow := Exec("a", "UPDATE "+x.table+" SET n = 0 WHERE id = 2") // a write can answer a question too
 
-		words := []string{cannotGoOn, "option hold"}
+		words := []string{cannotGoOn, "hold option"}
 		if isRPC, _ := path.Match(withRPC, c.Variant); !isRPC { // such a call has neither this URL nor an HTTP status
 			words = append(words, "/serializable", "404")
 		}
@@ -225,7 +225,7 @@ var serializableCases = []Case{
 	}},
 	{Name: "L2/a handled exception ends the reads of a serializable request unless it is held", Layer: AdapterRule, Run: func(c *C) {
 		handled := c.CallSerializable(newLoneRow(c, "a").read(), Op("throw"))
-		c.Script(Serializable(handled)).Fails("rollback-only", cannotGoOn, "option hold")
+		c.Script(Serializable(handled)).Fails("rollback-only", cannotGoOn, "hold option")
 		c.Script(Serializable(handled).With("hold", true)).OK("handled")
 	}},
 	{Name: "L17/a failed call whose own calls have written ends their reads, also in a hold", Layer: ProtocolRule, Run: func(c *C) {
@@ -234,7 +234,7 @@ var serializableCases = []Case{
 		// The failed step of a hold that exists already would be forgotten at the next call.
 		first := c.CallSerializable(x.read())
 		failed := Call(stock(c).URL+"/serializable", c.CallSerializable(y.read(), x.add(1)), Fail(404))
-		c.Script(Serializable(first, Try(failed), c.CallSerializable(y.add(1))).With("hold", true)).Fails("rollback-only", cannotGoOn, "max holds", "call-back", "own calls have written")
+		c.Script(Serializable(first, Try(failed), c.CallSerializable(y.add(1))).With("hold", true)).Fails("rollback-only", cannotGoOn, "max holds", "loops back", "own calls have written")
 		x.is(100)
 		y.is(100)
 	}},
@@ -273,7 +273,7 @@ var serializableCases = []Case{
 	}},
 	{Name: "L17/a second call needs a hold, even to read", Layer: DatabaseRule, Run: func(c *C) {
 		read := c.CallSerializable(newLoneRow(c, "a").read())
-		c.Script(Serializable(read, read)).Fails("second-call", "option hold")
+		c.Script(Serializable(read, read)).Fails("second-call", "hold option")
 		c.Script(Serializable(read, read).With("hold", true)).OK("100", "100")
 	}},
 	{Name: "L17/payloads and independent work are refused", Layer: ProtocolRule, Run: func(c *C) {

@@ -122,8 +122,8 @@ var sharedReadCases = []Case{
 		view := creditThroughView(c, y, 1)
 
 		for _, failing := range failingReads("b") {
-			c.Request(view, Try(failing)).Fails("rollback-only", "a read has written")
-			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read has written")
+			c.Request(view, Try(failing)).Fails("rollback-only", "a read had a side effect")
+			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read had a side effect")
 		}
 	}},
 	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
@@ -138,7 +138,7 @@ var sharedReadCases = []Case{
 		x := c.Row("a")
 		read := plainRead(x)
 		failing := Try(failingReads("a")[0])
-		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).Fails("rollback-only", "a read has written")
+		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).Fails("rollback-only", "a read had a side effect")
 
 		change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "transaction"), "alice", true))
 		c.Holding(c.Call(x.Read()), c.Call(read, change), Try(c.Call(read))).Fails("rollback-only", "shared its savepoint")

@@ -89,7 +89,7 @@ var typeScriptCases = []Case{
 	{Name: "TypeScript/changeUser of mysql2 is refused with advice, which works", Only: "promises+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x := c.Row("a")
 		changeUser := Op("special").With("db", "a").With("sql", x.Update(1))
-		c.Transaction(changeUser).Fails(Any, "use execute()", "commit alone")
+		c.Transaction(changeUser).Fails(Any, "use execute()", "commit independently")
 		c.Transaction(x.Add(2)).OK() // It uses execute().
 		c.Transaction(Outside(changeUser), Fail(500)).Fails("other", "failed on purpose")
 		x.Is(103)

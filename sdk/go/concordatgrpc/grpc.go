@@ -38,7 +38,7 @@ const (
 	endMethod    = "End"
 )
 
-var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context of concordat.Outside if its work may commit alone")
+var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context from concordat.Outside if its work may commit independently")
 
 // ServerOptions returns the interceptors for a service. Interceptors added by later options run inside the transaction.
 // In the service's routes, a method's pattern is its full name, such as "/shop.Orders/Create".
@@ -260,7 +260,7 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 		try.Header.Set(methodKey, firstMethod)
 		err := invoke(withHeader(ctx, try.Header), method, &emptypb.Empty{}, &emptypb.Empty{}, conn, options...)
 		if status.Code(err) == codes.Unimplemented {
-			err = status.Error(codes.Unimplemented, "over gRPC, this method takes the place of OPTIONS; call concordatgrpc.Register in the server, and let gateways pass it")
+			err = status.Error(codes.Unimplemented, "over gRPC, this method takes the place of OPTIONS; call concordatgrpc.Register in the server, and configure gateways to forward it")
 		}
 		return reply(method, trailer, err)
 	}

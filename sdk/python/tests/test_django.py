@@ -56,7 +56,7 @@ def table() -> Iterator[None]:
 def test_an_exception_cannot_be_turned_into_a_success(url: str) -> None:
     response = started(Client()).get(url, headers=signed())
     assert receipts(response) == "failed rollback-only"
-    assert b"has raised" in response.content
+    assert b"it raised" in response.content
     assert started(Client()).get(url).content == b"sorry"
 
 

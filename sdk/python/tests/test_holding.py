@@ -224,7 +224,7 @@ def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
 
 @pytest.mark.parametrize(
     ("options", "threads", "advice"),
-    [({}, 8, "service_name"), ({"service_name": "s"}, None, "option threads"), ({"service_name": "s"}, 1, "--threads")],
+    [({}, 8, "service_name"), ({"service_name": "s"}, None, "threads option"), ({"service_name": "s"}, 1, "--threads")],
 )
 def test_a_service_that_cannot_hold_names_the_setting(options: Any, threads: int | None, advice: str) -> None:
     reply = Service(incoming="accept", **options).begin("GET", "/", arrival(asking_to_hold(), threads))
@@ -267,5 +267,5 @@ def test_a_request_that_unknown_code_surrounds_is_not_passed_to_another_worker()
 def test_workers_use_no_directory_that_others_can_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     os.chmod(_private_directory(), 0o770)
-    with pytest.raises(PermissionError, match="open to other users"):
+    with pytest.raises(PermissionError, match="accessible to other users"):
         _private_directory()

@@ -132,7 +132,7 @@ def test_fastapi_cannot_turn_an_exception_into_a_success(error: Exception, repor
 
     response = get_asgi(app, signed())
     assert receipts(response) == reported
-    assert ("has raised" in response.text) == (reported != "none")
+    assert ("it raised" in response.text) == (reported != "none")
     assert get_asgi(app, {}).status_code == getattr(error, "status_code", 200)
 
 
@@ -143,7 +143,7 @@ def test_flask_cannot_turn_an_exception_into_a_success() -> None:
     app.add_url_rule("/redirect", "redirect", lambda: flask.abort(flask.redirect("/")))
 
     client = wsgi_client(app)
-    assert "has raised ValueError" in client.get("/fail", headers=signed()).text
+    assert "it raised ValueError" in client.get("/fail", headers=signed()).text
     assert receipts(client.get("/redirect", headers=signed())) == "none"
     assert client.get("/fail").text == "sorry"
 
@@ -258,7 +258,7 @@ def test_a_warning_is_logged_once_for_each_pattern_of_the_router(caplog: pytest.
     for path, count in ("/orders/1", 2), ("/orders/2", 0), ("/quotes/1", 2):
         clients[0].post(path, headers=signed("POST"))
         asyncio.run(clients[1].post(path, headers=signed("POST")))
-        assert caplog.text.count(f"{path!r} has succeeded") == count
+        assert caplog.text.count(f"{path!r} succeeded") == count
 
 
 @concordat.testing.enable()

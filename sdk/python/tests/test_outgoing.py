@@ -57,7 +57,7 @@ def test_requests_covers_later_adapters_and_hides_secrets() -> None:
     session.mount("http://", Adapter())
     response = handle(lambda: session.get("http://user:secret@other/orders?key=secret"))
     assert receipts(response) == "failed missing-receipt"
-    assert "http://other/orders has answered" in response.text
+    assert "http://other/orders responded" in response.text
 
 
 @pytest.mark.parametrize("package", [httpx, httpx2])

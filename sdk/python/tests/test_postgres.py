@@ -165,7 +165,7 @@ def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(se
     assert server.since(FAILING_READ)[1:4] == [f"ROLLBACK TO {SAVEPOINT}", RELEASE, QUESTION]
 
     call = Call(service, Server())
-    with pytest.raises(concordat.RollbackOnlyError, match="a read has written"):
+    with pytest.raises(concordat.RollbackOnlyError, match="a read had a side effect"):
         call.send(WRITING_READ, FAILING_READ)
     assert call.incoming.end(200)
 
@@ -238,7 +238,7 @@ def test_many_subtransactions_are_counted_over_calls_and_logged_once(
     server = Server()
     tickets = Call(service, server, {}).send(*[WRITE] * 63).end()
     Call(service, server, tickets).send(WRITE).end()
-    assert "GET '/orders' has written in 64" in caplog.text
+    assert "GET '/orders' wrote data in 64" in caplog.text
 
     Call(service, Server()).send(*[WRITE] * 64).end()
     assert len(caplog.records) == 1

@@ -128,14 +128,14 @@ for (const [name, start] of Object.entries(frameworks)) {
     const post = async (headers = {}) => summary(await send({ method: "POST", headers }));
 
     assert.match(String(await post({ "concordat-transaction": "id:Run45678" })), /^403,refused,.*SIGNING_KEYS/);
-    assert.match(String(await summary(await send({ headers: signed() }))), /^403,refused,.*option routes/);
+    assert.match(String(await summary(await send({ headers: signed() }))), /^403,refused,.*routes option/);
     assert.deepEqual(await post(), [200, null, "done"]);
     assert.deepEqual(log, ["UPDATE t"]);
     assert.deepEqual(await post(signed("POST")), [200, `1 ${RECEIPT}`, "done"]);
 
     fails = true;
     assert.deepEqual(await post(), [200, null, "sorry"]);
-    assert.match(String(await post(signed("POST"))), /^500,failed rollback-only,the handler has failed/);
+    assert.match(String(await post(signed("POST"))), /^500,failed rollback-only,the handler failed/);
     assert.equal(log.at(-1), "ROLLBACK");
   });
 }
@@ -169,7 +169,7 @@ test("an overridden method chooses the route, and the signature covers the one t
   const post = async (method: string, headers = {}) =>
     String(await summary(await fetch(`${url}/orders/7?_method=${method}`, { method: "POST", headers })));
 
-  assert.match(await post("DELETE", signed("POST")), /^403,refused,.*DELETE \/orders\/7 takes no part/);
+  assert.match(await post("DELETE", signed("POST")), /^403,refused,.*DELETE \/orders\/7 does not accept transactions/);
   assert.match(await post("PUT"), /^400,,this route requires/);
   assert.match(await post("PUT", signed("POST")), /^404,none/);
   assert.match(await post("PUT", signed("PUT")), /^403,refused/);
@@ -203,7 +203,7 @@ test("the first route that matches applies, in every spelling of its path", asyn
   }
 
   assert.throws(() => new Service({ routes: { "/orders/:id": ALL_ROUTES } }), /not a pattern/);
-  assert.throws(() => new Service({ routes: { "/orders": {} } }), /would take no part/);
+  assert.throws(() => new Service({ routes: { "/orders": {} } }), /would not accept transactions/);
 });
 
 test("a warning is logged once for each route of the framework", async (t) => {
@@ -236,7 +236,7 @@ test("a service that has wrapped nothing fails a POST", async (t) => {
 
   for (const wrapSomething of [database, () => wrapAxios(axios.create())]) {
     application.hasWrapped = false;
-    assert.match(String(await post()), /^500,failed rollback-only,.*wrapped no pool/);
+    assert.match(String(await post()), /^500,failed rollback-only,.*not wrapped any pool/);
 
     wrapSomething();
     assert.deepEqual(await post(), [200, "none", ""]);
@@ -329,7 +329,7 @@ for (const name of ["fetch", "axios with http", "axios with fetch"]) {
         else timeout.abort();
         await assert.rejects(read);
       });
-      await assert.rejects(hidesError, { kind: "rollback-only", message: /broke off/ }, cause);
+      await assert.rejects(hidesError, { kind: "rollback-only", message: /was cut off/ }, cause);
     }
 
     await client.transaction(async () => {
@@ -353,7 +353,7 @@ test("fetch does not commit a call whose timeout came before its body was read",
 
   await client.transaction(callAndTimeOut);
   const hidesError = client.transaction(async () => assert.rejects((await callAndTimeOut()).json()));
-  await assert.rejects(hidesError, /broke off/);
+  await assert.rejects(hidesError, /was cut off/);
 });
 
 test("axios lets the application's beforeRedirect change or refuse a redirect", async (t) => {

@@ -246,7 +246,7 @@ test("the handler of a cancelled request cannot write through a connection that 
     };
     new concordat.Client({ nodes: [node] }).transaction(work, { signal: controller.signal }).catch(() => {});
   });
-  assert.match(String(refused), /would commit alone/);
+  assert.match(String(refused), /would commit outside the transaction/);
 });
 
 test("Prisma is refused at the start without a pool, or without the private parts of version 7", () => {
@@ -557,7 +557,7 @@ test("Drizzle on postgres.js is refused with the import that works", () => {
 test("wrong options are refused by name", async () => {
   assert.throws(() => new concordat.Client({ nodes: [] }), /CONCORDAT_HTTP_NODES/);
   assert.throws(() => new concordat.Client({ nodes: ["http://a"], token: "t" }), /without encryption/);
-  assert.throws(() => wrap(new pg.Client() as never), /by new Pool/);
+  assert.throws(() => wrap(new pg.Client() as never), /with new Pool/);
   assert.throws(() => wrapMysql(new EventEmitter() as never), /needs a pool/);
   assert.throws(() => wrap(Object.assign(new pg.Pool(), { connect() {} })), /before you replace it/);
   assert.throws(() => middleware({ signingKeys: ["short"] }), /signingKeys must be at least 32/);

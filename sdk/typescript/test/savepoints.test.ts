@@ -117,7 +117,7 @@ test("only consecutive plain reads share a savepoint, and only before the first 
 
 test("a failed read fails the run if its rollback may have undone the write of an earlier read", async (t) => {
   const { error } = await run(t, [READ, FAILING_READ], { hasWritten: true });
-  assert.match(String(error), /a read has written/);
+  assert.match(String(error), /a read had a side effect/);
 });
 
 test("the routines learn whether a statement may have taken an advisory lock", async (t) => {

@@ -75,6 +75,6 @@ test("a serializable transaction cannot go on after an error of axios that shows
   assert.equal((await client.transaction(work)).value, 200);
   await assert.rejects(client.transaction(work, SERIALIZABLE), {
     kind: "rollback-only",
-    message: /cannot go on.*: 200/,
+    message: /cannot continue.*: 200/,
   });
 });

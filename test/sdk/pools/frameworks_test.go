@@ -144,7 +144,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 		_, err := db.ExecContext(c.Request().Context(), insertItem, "recovered")
 		panic(errors.Join(err, c.NoContent(http.StatusOK), errors.New("on purpose")))
 	}, middleware.Recover())
-	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, recovering)) }), "the handler has failed")
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, recovering)) }), "the handler failed")
 	same(t, "after an inner recovery", names(t, d), "")
 
 	bare := echo.New()
@@ -185,8 +185,8 @@ func testGin(t *testing.T, d *sdk.Database, run runner) {
 	}
 
 	must(t, call("/redirected/", recovery, concordatgin.ReportErrors))
-	mentions(t, call("/panic", recovery, concordatgin.ReportErrors), "the handler has failed")
-	mentions(t, call("/error", recovery, concordatgin.ReportErrors), "the handler has failed")
+	mentions(t, call("/panic", recovery, concordatgin.ReportErrors), "the handler failed")
+	mentions(t, call("/error", recovery, concordatgin.ReportErrors), "the handler failed")
 	mentions(t, call("/panic", recovery), "concordatgin")
 
 	// This recovery would turn the panic into a success.

@@ -164,7 +164,7 @@ func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 
 	version, err := first(conn.Query(ctx, selectVersion))
 	if err != nil {
-		return "", fmt.Errorf("asking for the version of PostgreSQL, MariaDB or MySQL: %w", err)
+		return "", fmt.Errorf("querying the version of PostgreSQL, MariaDB or MySQL: %w", err)
 	}
 	if !p.KnownDriver {
 		if err := probeDriver(ctx, conn, isPostgres(version)); err != nil {

@@ -96,9 +96,9 @@ func (b *Branch) RequireIsolation(level string) error {
 	if Strictest(level, b.isolation) != b.isolation {
 		advice := "set the level from the start, with Route.Isolation in a service or WithIsolation in a caller"
 		if b.HasEarlierCalls {
-			advice = "the first call decides, so set the level for the whole service, with ServiceConfig.Default.Isolation"
+			advice = "the first call determines the level, so set it for the whole service, with ServiceConfig.Default.Isolation"
 		}
-		return b.Fail(wire.RollbackOnly(fmt.Sprintf("the isolation level comes too late: the request runs at %s already, and cannot change to %s; %s", b.isolation, level, advice), nil))
+		return b.Fail(wire.RollbackOnly(fmt.Sprintf("the isolation level was set too late: the request already runs at %s, and cannot change to %s; %s", b.isolation, level, advice), nil))
 	}
 	return nil
 }

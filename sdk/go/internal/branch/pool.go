@@ -63,7 +63,7 @@ func (p *Pool) ParticipantName() string {
 // Check returns an error for an invalid option.
 func (p *Pool) Check() error {
 	if p.Participant != "" && !wire.ValidParticipant(p.Participant) {
-		return fmt.Errorf("concordat: participant must be 1 to 64 of [a-z0-9-], but WithParticipant got %q", p.Participant)
+		return fmt.Errorf("concordat: participant must be 1 to 64 characters from [a-z0-9-], but WithParticipant got %q", p.Participant)
 	}
 	return nil
 }

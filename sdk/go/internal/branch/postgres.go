@@ -34,8 +34,8 @@ var postgresDialect = Dialect{
 
 	Settings: postgresSettings{},
 	Locks:    postgresLocks{},
-	SessionLockAdvice: "this text takes and releases a session lock, which would end before the global commit; " +
-		"send the lock and the unlock as statements of their own, or use pg_advisory_xact_lock",
+	SessionLockAdvice: "this SQL takes and releases a session lock, which would end before the global commit; send the " +
+		"lock and the unlock as separate statements, or use pg_advisory_xact_lock",
 
 	batchesStatements:      true,
 	selectIsolation:        "SHOW transaction_isolation", // unaffected by later changes to the default

@@ -50,7 +50,7 @@ func (r *ProtectedReads) Failure() *wire.Failure {
 	if !r.unknown.Load() {
 		return nil
 	}
-	return wire.HoldLost("a call has failed, and a service behind it has not reported what it had read", nil)
+	return wire.HoldLost("a call failed, and a downstream service did not report what it had read", nil)
 }
 
 // mustReportReads reports whether the branch's reads may need protection. They do not if the isolation level allows

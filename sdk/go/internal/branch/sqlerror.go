@@ -114,13 +114,13 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 		if b.scope.InCaller { // a hold cannot help if the caller itself shares a database with a service
 			advice = wire.AdviceSameDatabase
 		}
-		return wire.SecondCall(participant, "already has work of this transaction, which this call could not see", advice)
+		return wire.SecondCall(participant, "already contains work from this transaction, which this call could not see", advice)
 	case state == stateBranchEnded:
-		return wire.RollbackOnly("the application has ended the transaction of the branch; use the pool's BeginTx", err)
+		return wire.RollbackOnly("the application ended the branch's database transaction; use the pool's BeginTx", err)
 	case state == stateSessionState:
-		return wire.RollbackOnly("the database refuses a session lock or a temporary table", err)
+		return wire.RollbackOnly("the database rejected a session lock or a temporary table", err)
 	case state == stateSettingChanged:
-		return wire.RollbackOnly("a setting was changed in a way that no statement's text shows", err)
+		return wire.RollbackOnly("a setting was changed in a way that is not visible in the SQL text", err)
 	}
 	return nil
 }
@@ -139,8 +139,8 @@ func (b *Branch) explain(err error, step string) error {
 
 	// A standby rejects SERIALIZABLE at the begin, and a read-only session rejects the marker at the prepare.
 	if isReadOnly := step == "begin" && state == stateNotSupported || step == "prepare" && state == stateReadOnly; isReadOnly && b.scope.Serializable {
-		f = wire.RollbackOnly("a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; "+
-			"use a pool of the primary that may write", nil) // omit PostgreSQL's hint, which recommends a weaker level
+		f = wire.RollbackOnly("a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; use a "+
+			"read-write pool on the primary", nil) // omit PostgreSQL's hint, which recommends a weaker level
 	}
 
 	// Note an outage, so that the console does not attribute the rollback to the application.
@@ -156,7 +156,7 @@ func (b *Branch) explain(err error, step string) error {
 	case step == "prepare" && state == stateOutOfMemory:
 		return b.Fail(&wire.Failure{Kind: wire.ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
 	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
-		return b.Fail(wire.RollbackOnly("a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
+		return b.Fail(wire.RollbackOnly("a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
 	case step == "prepare" && state == stateNotSupported:
 		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; "+
 			"release session locks before the request ends, and move the others out of the transaction", err))
@@ -170,7 +170,7 @@ func (b *Branch) explain(err error, step string) error {
 }
 
 // AdviceNotify is the advice given for NOTIFY, which cannot be used in a branch.
-const AdviceNotify = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues"
+const AdviceNotify = "have the receiver poll a table instead, as described in docs/guides/job-queues.md for job queues"
 
 // sessionHasEnded reports whether an error came from the driver, or from a server that is closing the connection.
 func sessionHasEnded(state string, number int) bool {
@@ -198,7 +198,7 @@ func canFollowCommit(state string, number int) bool {
 
 // LostConnection is the failure of a held branch that has lost its connection.
 func LostConnection(cause error) *wire.Failure {
-	return wire.HoldLost("a service has lost its hold on the transaction's earlier calls, because its connection to the database has ended", cause)
+	return wire.HoldLost("a service lost its hold on the transaction's earlier calls, because its database connection was closed", cause)
 }
 
 // IsBadConn reports whether database/sql would retry a statement after err.

@@ -82,5 +82,5 @@ func (c *Client) Get(ctx context.Context, id string) (cluster.Result, error) {
 }
 
 func invalidID(id string) error {
-	return &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("id must be 1 to 48 of [A-Za-z0-9._-], not only dots; got %.64q", id)}
+	return &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("id must be 1 to 48 characters from [A-Za-z0-9._-], not only dots; got %.64q", id)}
 }

@@ -124,8 +124,8 @@ func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Re
 		return cluster.Result{ID: t.ID, Committed: true, OnePhase: true}, nil
 	}
 
-	unknown := &wire.Error{ID: t.ID, Reason: reasonOnePhase, Kind: wire.ErrUnknownOutcome, Message: "its one-phase commit has failed, but the database has not reported a rollback. " +
-		"The cluster cannot tell whether it has committed, because it has no record of it; check the data before you repeat the work"}
+	unknown := &wire.Error{ID: t.ID, Reason: reasonOnePhase, Kind: wire.ErrUnknownOutcome, Message: "the one-phase commit returned an error, but the database did not confirm a " +
+		"rollback. The cluster cannot tell whether the transaction committed, because it keeps no record of one-phase commits; check the data before you repeat the work"}
 	return cluster.Result{ID: t.ID}, unknown.Because(outcome.Unknown)
 }
 

@@ -65,7 +65,7 @@ func (t *transaction) adviceToRetry(cause error) error {
 	if errors.Is(cause, wire.ErrSecondCall) {
 		return nil
 	}
-	return fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more", t.MaxRetries)
+	return fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more retries", t.MaxRetries)
 }
 
 // backoff returns the pause before the next retry.

@@ -67,7 +67,7 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 	// With ForceRetry, discard the first successful run, so that the test exposes side effects that a retry repeats.
 	if t.test.forceRetry && t.retries == 0 && t.mayRetry() {
 		rollback()
-		return result, true, &wire.Error{ID: t.ID, Message: "test mode has forced a retry (ForceRetry)", Kind: wire.ErrConflict}
+		return result, true, &wire.Error{ID: t.ID, Message: "test mode forced a retry (ForceRetry)", Kind: wire.ErrConflict}
 	}
 
 	if err := r.Settle(true); err != nil {

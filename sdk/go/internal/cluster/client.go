@@ -77,7 +77,7 @@ func NewClient(config Config) (*Client, error) {
 		case err != nil || u.Host == "" || u.Scheme != "https" && u.Scheme != "http":
 			return nil, fmt.Errorf("concordat: the node %q is not a URL such as https://HOST:7201", node)
 		case u.Scheme == "http" && config.Token != "":
-			return nil, fmt.Errorf("concordat: %s would get the token without encryption; use https://, or no token", node)
+			return nil, fmt.Errorf("concordat: %s would receive the token without encryption; use https://, or remove the token", node)
 		}
 		c.nodes = append(c.nodes, strings.TrimRight(node, "/"))
 	}

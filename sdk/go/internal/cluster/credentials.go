@@ -76,7 +76,7 @@ func (c Config) tls() (*tls.Config, error) {
 
 	if authorities != nil {
 		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(authorities) {
-			return nil, fmt.Errorf("%s has no CA certificate in PEM", cmp.Or(c.CA, c.Credentials))
+			return nil, fmt.Errorf("%s contains no CA certificate in PEM format", cmp.Or(c.CA, c.Credentials))
 		}
 	}
 	return config, nil

@@ -121,9 +121,9 @@ func reasonToGiveUp(old, fresh *Status, silent bool) error {
 	case fresh.ClusterID != old.ClusterID || fresh.Timeline != old.Timeline:
 		return nil // a different or restored cluster says nothing about our leader
 	case fresh.Leader != old.Leader && fresh.Term > old.Term: // a lagging node may report an earlier term's leader
-		return fmt.Errorf("no answer, and node %s leads now", fresh.Leader)
+		return fmt.Errorf("no response, and node %s is now the leader", fresh.Leader)
 	case silent:
-		return fmt.Errorf("the node no longer answers, but %s does", fresh.address)
+		return fmt.Errorf("the node no longer responds, but %s does", fresh.address)
 	}
 	return nil
 }

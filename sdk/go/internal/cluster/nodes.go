@@ -54,7 +54,7 @@ func (c *Client) node(ctx context.Context) (*Status, *TryError) {
 	case <-s.done:
 		return s.status, s.err
 	case <-ctx.Done():
-		return nil, &TryError{Message: "no node has answered", cause: dialError{ctx.Err()}}
+		return nil, &TryError{Message: "no node responded", cause: dialError{ctx.Err()}}
 	}
 }
 
@@ -116,7 +116,7 @@ func (c *Client) statusAt(address string) (*Status, *TryError) {
 	err := &TryError{status: http.StatusServiceUnavailable}
 	switch {
 	case st.Leader == "" && !st.Ready:
-		err.Message = address + " knows no leader"
+		err.Message = address + " has no known leader"
 		err.Details.Reason = "NO_LEADER"
 	case st.ClusterID == "": // the node has not applied its log yet, and our requests need the cluster id
 		err.Message = address + " is still starting"

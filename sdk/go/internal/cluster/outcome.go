@@ -54,7 +54,7 @@ func (r *Response) Result(id string) (Result, error) {
 	case "ABORT":
 		return result, &wire.Error{ID: id, Reason: r.Reason.Code, Participant: r.Reason.Participant, Message: r.Reason.Message, Kind: wire.ErrAborted}
 	default:
-		return result, &wire.Error{ID: id, Message: "it is not decided yet", Kind: wire.ErrUnknownOutcome}
+		return result, &wire.Error{ID: id, Message: "the transaction is still undecided", Kind: wire.ErrUnknownOutcome}
 	}
 
 	result.Committed = true

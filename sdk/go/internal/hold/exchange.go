@@ -71,8 +71,8 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 		switch {
 		case reply.Status == http.StatusMisdirectedRequest && strings.HasPrefix(response.Value, "elsewhere ") && e.From.Holding:
 			if misses++; misses == maxMisses {
-				return reply, response, wire.HoldLost(fmt.Sprintf("%d tries have not reached the replica that holds this transaction's work. Its process has ended, "+
-					"or the load balancer must hash the header %s, or two services have the same name", misses, wire.RunName), nil)
+				return reply, response, wire.HoldLost(fmt.Sprintf("%d attempts failed to reach the replica that holds this transaction's work. Either that replica has "+
+					"stopped, the load balancer does not hash the %s header, or two services have the same name", misses, wire.RunName), nil)
 			}
 			if response.Value != lastMiss {
 				lastMiss = response.Value

@@ -93,8 +93,8 @@ func workOf(steps []step) (all Work) {
 
 // hasEnded returns the failure for a request whose ticket refers to a hold or step that no longer exists.
 func hasEnded() *wire.Failure {
-	return wire.HoldLost("a service has lost its hold on the transaction's earlier calls; it has timed out, lost its connection or stopped, "+
-		"or a proxy has repeated a call", nil)
+	return wire.HoldLost("a service lost its hold on the transaction's earlier calls; it timed out, lost its connection or stopped, or a proxy "+
+		"repeated a call", nil)
 }
 
 // newHold returns a hold that is serving its first request.

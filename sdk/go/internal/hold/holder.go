@@ -41,7 +41,7 @@ type Holder struct {
 // that are rolled back, and must not block on them.
 func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks []Callback)) (*Holder, error) {
 	if name != "" && !wire.ValidServiceName(name) {
-		return nil, fmt.Errorf("concordat: ServiceConfig.Name must be 1 to 64 of [A-Za-z0-9._-], got %q", name)
+		return nil, fmt.Errorf("concordat: ServiceConfig.Name must be 1 to 64 characters from [A-Za-z0-9._-], got %q", name)
 	}
 
 	h := &Holder{ID: wire.Random(16), name: name, maxHolds: -1, rolledBack: rolledBack, holds: map[*Hold]bool{}, bySteps: map[string]*Hold{}}
@@ -50,7 +50,7 @@ func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks
 			return nil, fmt.Errorf("concordat: ServiceConfig.MaxHolds must not be negative, got %d", h.maxHolds)
 		}
 		if h.maxHolds > 0 && name == "" {
-			return nil, errors.New("concordat: this service cannot hold, because it has no name; set ServiceConfig.Name, or remove MaxHolds")
+			return nil, errors.New("concordat: this service cannot hold transactions open, because it has no name; set ServiceConfig.Name, or remove MaxHolds")
 		}
 	}
 	return h, nil
@@ -101,7 +101,7 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	case h.maxHolds == 0:
 		return Admission{SecondCallAdvice: wire.AdviceMaxHolds}, nil
 	case h.name == "":
-		return Admission{}, wire.RollbackOnly("this service cannot hold, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
+		return Admission{}, wire.RollbackOnly("this service cannot hold transactions open, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
 	case ticket.State == wire.Busy:
 		// This service called another one, which is now calling back. The first request still has the hold locked, so
 		// waiting for it would deadlock. Serve this request without a hold.

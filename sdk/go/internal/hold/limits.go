@@ -35,8 +35,8 @@ func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), e
 		}
 	}
 	if limit == 0 {
-		return nil, wire.RollbackOnly("this service cannot hold, because its pool has only one connection; "+
-			"raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
+		return nil, wire.RollbackOnly("this service cannot hold transactions open, because its pool has only one "+
+			"connection; raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
 	}
 
 	slots := p.HoldSlots(limit) // a semaphore with one element per held branch
@@ -44,6 +44,6 @@ func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), e
 	case slots <- struct{}{}:
 		return func() { <-slots }, nil
 	case <-ctx.Done():
-		return nil, fmt.Errorf("the pool was at its limit of max holds (%d); raise ServiceConfig.MaxHolds or the pool's size: %w", limit, ctx.Err())
+		return nil, fmt.Errorf("the pool was at its max holds limit (%d); raise ServiceConfig.MaxHolds or the pool's size: %w", limit, ctx.Err())
 	}
 }

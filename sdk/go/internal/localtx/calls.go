@@ -27,10 +27,9 @@ func (b *Branch) PassTo(scope *Scope) {
 // CheckRestored fails the run if the next call would inherit an earlier call's session state.
 func (b *Branch) CheckRestored() error {
 	if b.session.unrestorable {
-		return b.scope.Failures.Fail(wire.RollbackOnly("an earlier call has changed the database session in a way that the library cannot restore, "+
-			"and this call would inherit it. In PostgreSQL, use SET or set_config with a literal name and scope. "+
-			"In MariaDB and MySQL, set session variables when the pool connects, or pass the values as arguments. "+
-			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the last call", nil))
+		return b.scope.Failures.Fail(wire.RollbackOnly("an earlier call changed the database session in a way that the library cannot restore, and this "+
+			"call would inherit it. In PostgreSQL, use SET or set_config with a literal name and scope. In MariaDB and MySQL, set session variables when "+
+			"the pool connects, or pass the values as arguments. Both pgx's Tx.Conn and concordat.Raw count as such a change, so use them in the last call", nil))
 	}
 	return nil
 }
@@ -143,6 +142,6 @@ func (b *Branch) CheckHiddenWrite() error {
 }
 
 func writeWithoutLock() *wire.Failure {
-	return wire.RollbackOnly("this call could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; "+
+	return wire.RollbackOnly("this call could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the lock by rolling back; "+
 		"call Commit in that handler, or set ServiceConfig.Default.Isolation to REPEATABLE READ", nil)
 }

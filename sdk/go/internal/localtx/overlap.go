@@ -30,7 +30,7 @@ const besideSavepoint = "concordat_read"
 
 // Overlap returns the failure for local transactions that cannot be isolated on one connection.
 func Overlap(what string) *wire.Failure {
-	return wire.RollbackOnly("local transactions of one request overlap: "+what+
+	return wire.RollbackOnly("local transactions in the same request overlap: "+what+
 		". They share one connection, so run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
 }
 
@@ -92,8 +92,8 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 		// If the writer is still current, the wait has timed out.
 		writer.overdue = b.current == writer
 		if writer.overdue && !s.canRunBeside() {
-			return nil, b.Fail(wire.Conflict(wire.LockTimeout, fmt.Errorf("local transactions of one request overlap: one has written and did not end within %v, while "+
-				"another goroutine waited to write. If the first waits for the second, run them one after the other, or use one transaction",
+			return nil, b.Fail(wire.Conflict(wire.LockTimeout, fmt.Errorf("local transactions in the same request overlap: one had uncommitted writes and did not end within "+
+				"%v, while another goroutine waited to write. If the first waits for the second, run them one after the other, or use one transaction",
 				b.scope.ConnectionTimeout().Round(time.Millisecond))))
 		}
 	}
@@ -181,9 +181,9 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 	tx := s.tx
 	switch {
 	case !s.canRunBeside():
-		return nil, b.scope.Failures.Fail(Overlap("one has written and is still open, and another wants to write"))
+		return nil, b.scope.Failures.Fail(Overlap("one is still open with uncommitted writes, and another tried to write"))
 	case writer.aborted: // after an error, PostgreSQL rejects every statement until the writer rolls back
-		return nil, b.scope.Failures.Fail(Overlap("one has failed and is still open, and another wants to read"))
+		return nil, b.scope.Failures.Fail(Overlap("one is still open after an error, and another tried to read"))
 	}
 
 	s.beside = true
@@ -215,7 +215,7 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 // hiddenWrite returns the failure for a statement that was allowed to run beside a writer because it looked like a
 // read, but then tried to write, for example through a stored function.
 func hiddenWrite() *wire.Failure {
-	return Overlap("one has written and is still open, and a query of another writes too")
+	return Overlap("one is still open with uncommitted writes, and a query in another also writes")
 }
 
 // endBeside cleans up after a read beside a writer, so that the writer can continue. It returns no error: if its SQL
@@ -276,8 +276,8 @@ func (tx *Tx) checkLostUpdate() error {
 		case err != nil:
 			return err
 		case prevents:
-			return tx.scope.Failures.Fail(Overlap("one has read, another has written since, and now the first commits a write, " +
-				"which could be a lost update that the isolation level forbids"))
+			return tx.scope.Failures.Fail(Overlap("one read data, another then wrote, and now the first commits a write, which " +
+				"could be a lost update that the isolation level forbids"))
 		}
 	}
 

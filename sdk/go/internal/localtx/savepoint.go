@@ -185,7 +185,7 @@ func (tx *Tx) checkReadOnly() error {
 	if wrote, err := b.HasWritten(&tx.Writes); err != nil || !wrote {
 		return err
 	}
-	return b.scope.Failures.Fail(wire.RollbackOnly("a read-only local transaction has written, through a stored routine; remove the write, or make the transaction and its session "+
+	return b.scope.Failures.Fail(wire.RollbackOnly("a read-only local transaction wrote data through a stored routine; remove the write, or make the transaction and its session "+
 		"read-write", nil))
 }
 
@@ -227,7 +227,7 @@ func (tx *Tx) rewind(to savepoint) {
 		tx.scope.Effects.RollBack(to.effects, tx.goroutine)
 	}
 	if tx.readsBeside > to.readsBeside {
-		tx.scope.Failures.ForbidSuccess(Overlap("one was rolled back after another could read its writes (a dirty read)"))
+		tx.scope.Failures.ForbidSuccess(Overlap("one was rolled back after another may have read its writes (a dirty read)"))
 	}
 }
 
@@ -291,7 +291,7 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 		case s.Action == sqltext.Release:
 			nested = nested[:i]
 		case nested[i].inexact:
-			return nil, tx.scope.Failures.Fail(Overlap("one rolls back a setting from before another's statement"))
+			return nil, tx.scope.Failures.Fail(Overlap("one rolled back a setting that it had changed before another ran a statement"))
 		default: // ROLLBACK TO
 			tx.rewind(nested[i])
 			nested = nested[:i+1]

@@ -80,12 +80,12 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failu
 	// Another handle has either changed the session since h last used it, or made a change earlier and not yet reset
 	// it.
 	if h.changes != s.changes || s.resetIsPending() && s.changedBy != h {
-		return Overlap("one has changed the state of the session, which the other would inherit")
+		return Overlap("one changed the session state, which the other would inherit")
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
-		return wire.RollbackOnly("another local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
-			"use a literal or a positional parameter for the name and scope of set_config, and give each setting one scope. "+
-			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the request's last transaction", nil)
+		return wire.RollbackOnly("another local transaction changed a setting that the library cannot restore, and this one would inherit it; use a "+
+			"literal or a positional parameter for the name and scope of set_config, and give each setting one scope. Both pgx's Tx.Conn and concordat.Raw "+
+			"count as such a change, so use them in the request's last transaction", nil)
 	}
 
 	if traits.Session {

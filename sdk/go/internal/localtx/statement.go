@@ -192,7 +192,7 @@ func (s *Statement) enter(writer *Tx) (err error) {
 	case tx.aborted:
 		// An earlier statement of this transaction failed while running inside another transaction's savepoint. It was
 		// rolled back at once, so the database would not reject this statement as it normally does after an error.
-		err = b.scope.Failures.Fail(Overlap("one goes on after its statement has failed while another had written"))
+		err = b.scope.Failures.Fail(Overlap("one continued after its statement failed while another had uncommitted writes"))
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
 	default:
@@ -298,7 +298,7 @@ func (b *Branch) CompleteStatement() {
 	tx := s.tx
 	switch {
 	case s.unseen.Load() && branch.SQLState(s.err) == "": // a driver error leaves the connection's state unknown
-		b.Lost = wire.RollbackOnly("a statement failed while its result was closed or set aside, so the application may not have seen it", branch.Final(s.err))
+		b.Lost = wire.RollbackOnly("a statement failed while its result was being closed or buffered, so the application may not have seen it", branch.Final(s.err))
 	case s.err != nil:
 		if s.unseen.Load() {
 			b.unseen = append(b.unseen, s)

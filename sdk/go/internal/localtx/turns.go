@@ -82,7 +82,7 @@ func (t *Turns) refusal(tooLate bool) error {
 		return nil
 	}
 
-	err := fmt.Errorf("%w: the request of transaction %s has ended; finish its work before the response starts. %s, together with context.WithoutCancel",
+	err := fmt.Errorf("%w: the request in transaction %s has ended; finish its work before the response starts. %s, together with context.WithoutCancel",
 		wire.ErrNoTransaction, t.id, wire.JobAdvice)
 	if cause != nil {
 		return fmt.Errorf("%w: %w", err, cause)

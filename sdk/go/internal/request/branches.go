@@ -55,8 +55,8 @@ func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext
 // transaction, so Do fails the request in ctx instead.
 func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
 	if other := From(ctx); other != nil && other.Branches != bs {
-		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction of another request or run; "+
-			"take it from the pool inside the handler or the transaction's function", nil))
+		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction that belongs to another request "+
+			"or run; take it from the pool inside the handler or the transaction function", nil))
 	}
 	return bs.scope.Do(ctx, from, batch, send)
 }
@@ -117,9 +117,9 @@ func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtrans
 
 // WarnOfSubtransactions logs a warning about too many subtransactions. who names the route or transaction.
 func WarnOfSubtransactions(who string) {
-	log.Printf("concordat: %s has written in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. "+
-		"Until it ends, the snapshots of other sessions are slower, above all on standbys: "+
-		"put one local transaction around the loop, or write in a batch; see docs/operate/databases.md#subtransactions. This is logged once", who)
+	log.Printf("concordat: %s wrote data in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. Until "+
+		"it ends, the snapshots of other sessions are slower, especially on standbys: put one local transaction around the loop, or write in a batch; see "+
+		"docs/operate/databases.md#subtransactions. This is logged once", who)
 }
 
 func (bs *Branches) hasUsedPool() bool {
@@ -145,7 +145,7 @@ func (bs *Branches) Independent() error {
 		defer bs.mu.Unlock()
 
 		if bs.usedPool && !bs.independent {
-			return errors.New("concordat: the request has used a database already; call Independent before the first statement")
+			return errors.New("concordat: the request has already used a database; call Independent before the first statement")
 		}
 		bs.independent = true
 		return nil

@@ -113,7 +113,7 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
 		if hadWork := cs.effects.failRedirects(c.Redirects); hadWork && cs.sender.Serializable {
-			cs.forbidSuccessAfter("it has failed after a redirect, so the reads of its first request will not be validated. Return the call's error, or do not follow the redirect")
+			cs.forbidSuccessAfter("it failed after a redirect, so the reads of its first request will not be validated. Return the call's error, or do not follow the redirect")
 		}
 	}
 
@@ -128,10 +128,10 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 	case len(cs.sender.Keys) == 0:
 		return wire.RollbackOnly("a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
 	case c.CrossOrigin: // the signed header is a credential, with which that host could call any of our services
-		return wire.RollbackOnly("a redirect leads to another origin, which must not get the transaction's signed header; "+
-			"call that URL directly, with concordat.Outside if its work may commit alone", nil)
+		return wire.RollbackOnly("a redirect leads to another origin, which must not receive the transaction's signed header; "+
+			"call that URL directly, with concordat.Outside if its work may commit independently", nil)
 	case cs.sender.Holding && c.EndHold == nil:
-		return wire.RollbackOnly("the adapter of this client cannot hold, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
+		return wire.RollbackOnly("the adapter of this client cannot hold transactions open, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
 	}
 	return nil
 }
@@ -220,7 +220,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	case verb == "failed":
 		return callResult{}, wire.ParseFailure(response, func(participant string) string { return cs.secondCallAdvice(participant, response) })
 	case reply.IsRefusal():
-		return callResult{}, wire.RollbackOnly("the service has refused to join the transaction", nil)
+		return callResult{}, wire.RollbackOnly("the service refused to join the transaction", nil)
 	case response.Malformed:
 		return callResult{}, missingReceipt()
 	case !wire.Succeeded(status) && response.ReadOnly:
@@ -257,8 +257,8 @@ func (cs *Calls) secondCallAdvice(participant string, response wire.Response) st
 }
 
 func missingReceipt() *wire.Failure {
-	return &wire.Failure{Kind: wire.ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
-		"put the middleware around the service's router, let a cache in front of it pass requests with the header Concordat-Transaction, or make the call with concordat.Outside if its work may commit alone"}
+	return &wire.Failure{Kind: wire.ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the transaction; put the middleware " +
+		"around the service's router, bypass any cache for requests with the Concordat-Transaction header, or make the call with concordat.Outside if its work may commit independently"}
 }
 
 // addResult records the result of a call, and returns the failure that this causes, or nil.

@@ -67,19 +67,19 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 		}
 		return nil, err
 	case inRequest: // the transaction's function has probably captured the wrong context
-		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; "+
-			"pass the context that the transaction's function receives. %s", wire.ErrNoTransaction, wire.JobAdvice)
+		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; pass the context that the "+
+			"transaction function receives. %s", wire.ErrNoTransaction, wire.JobAdvice)
 	}
-	return nil, fmt.Errorf("%w: the pool is strict, and this context is neither that of a request behind the middleware nor that of a transaction; "+
-		"pass that context (with gin: c.Request.Context()). %s. "+
-		"To find all such places in existing code, wrap the pool with the option concordat.Lenient(), which logs them and lets them commit alone", wire.ErrNoTransaction, wire.JobAdvice)
+	return nil, fmt.Errorf("%w: the pool is strict, and this context belongs neither to a request that passed through the middleware nor to a "+
+		"transaction; pass the context of the request or transaction (with gin: c.Request.Context()). %s. To find all such places in existing code, wrap "+
+		"the pool with the option concordat.Lenient(), which logs them and lets them commit independently", wire.ErrNoTransaction, wire.JobAdvice)
 }
 
 // RefuseRun fails the run in ctx, if there is one. Call it for statements on a connection or transaction that was
 // opened outside a run, because they would commit on their own.
 func RefuseRun(ctx context.Context) error {
 	if r := From(ctx); r != nil {
-		return r.Failures.Fail(wire.RollbackOnly("a database transaction or connection was opened without the request's context, and would commit alone; pass the context to BeginTx or Acquire", nil))
+		return r.Failures.Fail(wire.RollbackOnly("a database transaction or connection was opened without the request's context, and would commit outside the transaction; pass the context to BeginTx or Acquire", nil))
 	}
 	return nil
 }

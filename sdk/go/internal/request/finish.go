@@ -74,11 +74,11 @@ func (r *Request) check() error {
 		f = wire.RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
 			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
 	case unnoticed != nil:
-		f = wire.RollbackOnly("a call has returned an error after its service had succeeded, so its writes would commit; "+
-			"return that error instead of going on or repeating the call", unnoticed)
+		f = wire.RollbackOnly("a call returned an error after its service had succeeded, so its writes would commit; return "+
+			"that error instead of continuing or retrying the call", unnoticed)
 	case r.config.inService() && r.Effects.hasCallbacks() && r.Branches.isEmpty():
-		f = wire.RollbackOnly("a service learns the outcome from its database, and this request used none; AfterCommit and AfterRollback need a statement on a "+
-			"wrapped pool", nil)
+		f = wire.RollbackOnly("a service learns the outcome from its database, but this request did not use a database; AfterCommit and AfterRollback need a "+
+			"statement on a wrapped pool", nil)
 	default:
 		return r.checkBranchCount()
 	}

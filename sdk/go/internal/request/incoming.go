@@ -73,8 +73,8 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 	if HasWrapped.Load() {
 		return true
 	}
-	r.Failures.ForbidSuccess(wire.RollbackOnly("this service has wrapped no pool and no client, so the handler's work may have committed already; "+
-		"use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))
+	r.Failures.ForbidSuccess(wire.RollbackOnly("this service has not wrapped any pool or client, so the handler's work may have committed outside the "+
+		"transaction; use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))
 	return false
 }
 
@@ -92,8 +92,8 @@ func (in *Incoming) warnOfNoWork() {
 	if !in.isFirstWarning("no work") {
 		return
 	}
-	log.Printf("concordat: %s %s has succeeded in transaction %s without a wrapped pool or a call. If it has written, that has committed outside the transaction: "+
-		"wrap the pool, and pass the request's context to every statement (with gin: c.Request.Context()). This is logged once for each route",
+	log.Printf("concordat: %s %s succeeded in transaction %s without using a wrapped pool or calling a service. Anything that it wrote was committed outside the "+
+		"transaction: wrap the pool, and pass the request's context to every statement (with gin: c.Request.Context()). This is logged once for each route",
 		in.method, in.path, in.request.ID)
 }
 
@@ -107,7 +107,7 @@ func (in *Incoming) Withdraw(status int) Answer {
 		return Answer{Status: status, Receipts: in.withdraw(in.failure)}
 	}
 
-	failure := cmp.Or(in.failure, wire.RollbackOnly("the handler has failed after a write or a callback, but the response reports success; answer an error with a status of 400 or more", nil))
+	failure := cmp.Or(in.failure, wire.RollbackOnly("the handler failed after a write or a callback, but the response reports success; respond to errors with a status of 400 or more", nil))
 	return *newAnswer(status, in.withdraw(failure), failure)
 }
 

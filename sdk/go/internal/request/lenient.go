@@ -31,8 +31,8 @@ func logUnmarkedContext() {
 
 	place := describeCallSite(s[:depth])
 	if _, logged := loggedCallSites.LoadOrStore(place, true); !logged {
-		log.Printf("concordat: a statement has reached a lenient pool without the context of its request or transaction, so it commits by itself. "+
-			"If the request waits for it, pass that context. %s. This is logged once for each place:%s", wire.JobAdvice, place)
+		log.Printf("concordat: a statement reached a lenient pool without the context of its request or transaction, so it commits independently. "+
+			"If the request waits for it, pass that context. %s. This is logged once for each call site:%s", wire.JobAdvice, place)
 	}
 }
 

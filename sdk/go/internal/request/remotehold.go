@@ -70,13 +70,13 @@ func (cs *Calls) prepareRemote(h *hold.Remote) error {
 		return cs.sender.Ctx.Err()
 	case !unsigned && failure != nil: // the service's signed header reports a failure or is malformed
 	case reply.Status == 0, reply.Status >= http.StatusInternalServerError:
-		failure = wire.HoldLost("the service "+h.Name()+" has not answered the request to prepare its work", nil)
+		failure = wire.HoldLost("the service "+h.Name()+" did not respond to the prepare request", nil)
 	case unsigned, !wire.Succeeded(reply.Status):
-		failure = wire.RollbackOnly("the request to prepare has not reached the library in the service "+h.Name()+". "+
-			"A gateway, a router, or a CORS or authentication handler around the middleware has answered it; "+
-			"let that pass OPTIONS requests with the header Concordat-Transaction", nil)
+		failure = wire.RollbackOnly("the prepare request did not reach the library in the service "+h.Name()+". A "+
+			"gateway, a router, or a CORS or authentication handler around the middleware responded instead. Configure it to "+
+			"forward OPTIONS requests with the Concordat-Transaction header", nil)
 	case cs.sender.Serializable && !response.Serializable:
-		failure = wire.RollbackOnly("the service "+h.Name()+" has prepared its work without confirming that it is serializable; upgrade its library", nil)
+		failure = wire.RollbackOnly("the service "+h.Name()+" prepared its work without confirming that it is serializable; upgrade its library", nil)
 	default:
 		// The hold is prepared. Also record the databases in which it only read, for the lost update check.
 		cs.sender.Reads.Add(response.Reads)

@@ -45,8 +45,8 @@ func (in *Incoming) respond(status int) (string, error) {
 	// Some HTTP clients follow redirects without showing the redirect response to the caller's library, which would
 	// then miss our receipts. Such a caller sets NoRedirect in its request header.
 	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
-		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
-			"Call the final URL, or turn off redirects in that client and add the adapter that docs/guides/java.md#redirects shows", nil))
+		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler responded with a redirect, which the caller's HTTP client could follow without seeing its receipts. Call the "+
+			"final URL, or turn off redirects in that client and add the adapter described in docs/guides/java.md#redirects", nil))
 	}
 
 	// If the final checks pass, finish calls keep. That normally prepares the branches, but if the run uses holds, it

@@ -52,14 +52,14 @@ func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kep
 		return
 	}
 
-	advice := "Return the call's error. A service cannot keep the reads of a failed call if it has max holds 0, if the call is a call-back, or if its own calls have written"
+	advice := "Return the call's error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the call loops back to a waiting service, or if its own calls have written data"
 	switch signed := response.Value != ""; {
 	case !signed:
-		advice = "A gateway, a router or a service without the library has answered. " +
-			"Return the call's error; after a redirect, call the final URL; or make the call with concordat.Outside if its work may commit alone"
+		advice = "A gateway, a router or a service without the library sent the response. Return the call's error; after a redirect, call the " +
+			"final URL; or make the call with concordat.Outside if its work may commit independently"
 	case !cs.sender.Header.Hold:
-		advice = "Return the call's error, or set the option hold on the caller's transaction (in Go: concordat.WithHold), " +
-			"with which a service keeps the reads of a failed call"
+		advice = "Return the call's error, or set the hold option on the caller's transaction (in Go: concordat.WithHold), " +
+			"which lets a service keep the reads of a failed call"
 	}
 	cs.forbidSuccessAfter("the response does not confirm that the service's reads will be validated (" + reply.Source() + "). " + advice)
 }
@@ -68,7 +68,7 @@ func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kep
 // the application returns its own error, that error takes precedence.
 func (cs *Calls) forbidSuccessAfter(answer string) {
 	cs.unconfirmed.Store(true)
-	cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("a serializable transaction cannot go on after this call: "+answer, nil))
+	cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("a serializable transaction cannot continue after this call: "+answer, nil))
 }
 
 // confirmsLevel reports whether the response may be marked as serializable. keepsWork is true if the request's branches
@@ -80,8 +80,8 @@ func (r *Request) confirmsLevel(keepsWork bool) bool {
 }
 
 func independentInSerializable() *wire.Failure {
-	return wire.RollbackOnly("a serializable transaction cannot have independent work, because two branches in one database could not be ordered. "+
-		"Remove the declaration (Route.Independent or concordat.Independent), and let one service do all the work in that database, with the option hold if it takes several calls", nil)
+	return wire.RollbackOnly("a serializable transaction cannot have independent work, because two branches in one database could not be ordered. Remove the declaration "+
+		"(Route.Independent or concordat.Independent), and let one service do all the work in that database, with the hold option if it takes several calls", nil)
 }
 
 func payloadInSerializable() *wire.Failure {

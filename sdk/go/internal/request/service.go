@@ -59,7 +59,7 @@ func NewService(config ServiceConfig) (_ *Service, err error) {
 	}
 	if len(s.keys) == 0 && config.takesPart() && !TestMode.Load() {
 		return nil, errors.New("concordat: this service has no signing key, but a route takes part in transactions; set ServiceConfig.SigningKeys or " +
-			wire.KeysVariable + ", which 'concordat dev' prints. A test needs none if it calls concordat.NewTestClient first")
+			wire.KeysVariable + ", which 'concordat dev' prints. A test needs no key if it calls concordat.NewTestClient first")
 	}
 	if s.holder, err = hold.NewHolder(config.Name, config.MaxHolds, rolledBack); err != nil {
 		return nil, err
@@ -111,7 +111,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	route := s.router.route(method, path, len(transaction) > 0)
 	if len(transaction) == 0 || route.Incoming == Ignore {
 		if route.Incoming == Require && !TestMode.Load() {
-			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no header %s", wire.ErrNoTransaction, wire.TransactionName))
+			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no %s header", wire.ErrNoTransaction, wire.TransactionName))
 		}
 		return Ordinary(ctx), nil, nil // mark the context, so that wrapped pools accept it without a transaction
 	}
@@ -181,7 +181,7 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 		err = route.checkSerializable(method, path)
 	}
 	if err != nil {
-		_ = r.SetRollbackOnly("the request has reached a second middleware, which refuses the transaction", err)
+		_ = r.SetRollbackOnly("the request reached a second middleware, which refuses the transaction", err)
 		return Refusal(err)
 	}
 

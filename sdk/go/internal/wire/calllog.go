@@ -140,7 +140,7 @@ func (l *CallLog) AdviceAfterProtectedRead(participant string) string {
 // may have ended up at the same service, and a hold would help.
 func adviceForPair(first, second Response) string {
 	if first.Leaf && second.Leaf && first.Service != second.Service {
-		return "The services " + first.Service + " and " + second.Service + " use the same database, and a hold cannot join them" + adviceIndependent
+		return "The services " + first.Service + " and " + second.Service + " use the same database, and they cannot share a database transaction, even with a hold" + adviceIndependent
 	}
 	return adviceOnlyHold
 }

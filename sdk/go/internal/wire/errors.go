@@ -24,8 +24,8 @@ var (
 
 // JobAdvice is appended to the errors and warnings about a missing or expired context, because a background job that
 // the request started is a common cause.
-const JobAdvice = "For a background job, use concordat.AfterCommit or a job queue in the database, because the request's rows are not visible before the commit; " +
-	"only the queue survives a crash (see docs/guides/job-queues.md). Use concordat.Outside only for work that needs none of those rows and may commit alone"
+const JobAdvice = "For a background job, use concordat.AfterCommit or a job queue in the database, because the request's rows are not visible before the commit; only " +
+	"the queue survives a crash (see docs/guides/job-queues.md). Use concordat.Outside only for work that needs none of those rows and may commit independently"
 
 // Error describes the failure of a transaction or of a request to the cluster. Package concordat converts it to
 // concordat.Error, which documents the fields.
@@ -81,5 +81,5 @@ func (e *Error) Because(cause error) *Error {
 
 // AlreadyCommitted returns the error for a transaction whose id, set with WithID, has already committed.
 func AlreadyCommitted(id string) error {
-	return &Error{ID: id, Message: "another call has committed it", Kind: ErrAlreadyCommitted}
+	return &Error{ID: id, Message: "another call has already committed this transaction id", Kind: ErrAlreadyCommitted}
 }

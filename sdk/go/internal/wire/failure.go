@@ -26,9 +26,9 @@ const (
 
 var conflictMessages = map[string]string{
 	LockTimeout:   "a branch waited longer than its lock timeout",
-	Deadlock:      "a branch had a deadlock",
+	Deadlock:      "a branch was involved in a deadlock",
 	Serialization: "a branch had a serialization failure",
-	LostHold:      "a service has lost its hold on the transaction's earlier calls",
+	LostHold:      "a service lost its hold on the transaction's earlier calls",
 }
 
 // Failure describes why a run cannot commit.
@@ -96,7 +96,7 @@ func (f *Failure) ForLaterWork() *Failure {
 	}
 
 	later := *f
-	later.Message = "an earlier conflict has failed this run; return this error, so that the caller can retry the whole transaction"
+	later.Message = "this run already failed because of an earlier conflict; return this error, so that the caller can retry the whole transaction"
 	later.Cause = nil
 	return &later
 }
@@ -127,7 +127,7 @@ func ParseFailure(response Response, advice func(participant string) string) (f 
 	case kind == "conflict":
 		f = Conflict(detail, nil)
 	case kind == "missing-receipt":
-		f = &Failure{Kind: ErrMissingReceipt, Message: "a call of the service succeeded without receipts"}
+		f = &Failure{Kind: ErrMissingReceipt, Message: "a call made by the service succeeded without receipts"}
 	default:
 		f = RollbackOnly("the service cannot commit", nil)
 	}

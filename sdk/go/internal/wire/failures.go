@@ -26,7 +26,7 @@ type Failures struct {
 }
 
 // NestedFunctionFailed is the failure message recorded when a nested transaction function fails.
-const NestedFunctionFailed = "the function of a nested transaction failed"
+const NestedFunctionFailed = "a nested transaction function failed"
 
 // NewFailures returns an empty collection.
 func NewFailures() *Failures { return &Failures{failed: make(chan struct{})} }

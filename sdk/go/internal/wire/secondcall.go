@@ -14,24 +14,24 @@ package wire
 // AdviceFailedCall applies if A calls B and then fails. That can roll back B's hold, so a later call to B starts a new
 // database transaction.
 const (
-	AdviceHold = "If both calls go to one service, set the option hold on the caller's transaction (in Go: concordat.WithHold); " +
-		"every service on the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not help" + adviceIndependent
-	AdviceMaxHolds     = "This service has max holds 0; raise ServiceConfig.MaxHolds. If another service or the caller uses the same database, that does not help" + adviceIndependent
-	AdviceCallBack     = "This is a call-back to a service that is waiting for its own call. Pass the data with that call, or call after its response. Otherwise" + adviceIndependent
-	AdviceSameDatabase = "Two services, a service and the caller, or two pools use the same database, and a hold cannot join them" + adviceIndependent
+	AdviceHold = "If both calls go to one service, set the hold option on the caller's transaction (in Go: concordat.WithHold); every service " +
+		"in the call chain must allow holds. If two services, or a service and the caller, use the same database, a hold does not help" + adviceIndependent
+	AdviceMaxHolds     = "This service has max holds set to 0; raise ServiceConfig.MaxHolds. If another service or the caller uses the same database, that does not help" + adviceIndependent
+	AdviceCallBack     = "This call loops back to a service that is still waiting for its own outgoing call. Pass the data with that call, or call this service after it has responded. Otherwise" + adviceIndependent
+	AdviceSameDatabase = "Two services, a service and the caller, or two pools use the same database, and they cannot share a database transaction, even with a hold" + adviceIndependent
 
-	adviceOnlyHold = "Set the option hold on the caller's transaction (in Go: concordat.WithHold), " +
-		"so that a service runs all its calls in one database transaction; every service on the way must allow holds"
-	adviceRepeated = "A client or proxy has repeated a call that was already being served. Give that call a longer timeout, or turn off its retries"
+	adviceOnlyHold = "Set the hold option on the caller's transaction (in Go: concordat.WithHold), so that a service " +
+		"runs all its calls in one database transaction; every service in the call chain must allow holds"
+	adviceRepeated = "A client or proxy repeated a call that was already being served. Give that call a longer timeout, or turn off its retries"
 
-	AdviceRepeatedOrShared = "If only this service uses that database, a client or proxy has repeated a call: give it a longer timeout. " +
-		"If another service, the caller or a second pool uses the same database" + adviceIndependent
+	AdviceRepeatedOrShared = "If only this service uses that database, a client or proxy repeated a call: give it a longer timeout. If " +
+		"another service, the caller or a second pool uses the same database" + adviceIndependent
 
-	AdviceFailedCall = "A failed call may have ended the hold of a service behind it; in that case, run the whole transaction again"
+	AdviceFailedCall = "A failed call may have ended the hold of a downstream service; in that case, run the whole transaction again"
 
 	adviceIndependent = ": let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, and " + riskOfIndependence +
-		"; only if they share no rows and the transaction is not serializable, " +
-		"declare both independent, with the route's option independent (in Go: Route.Independent; in a caller, call concordat.Independent first)"
+		"; only if they share no rows and the transaction is not serializable, declare both independent, with the route's independent option (in Go: " +
+		"Route.Independent; in a caller, call concordat.Independent first)"
 
 	riskOfIndependence = "can lose updates" // test/sdk requires this exact wording in every library
 )

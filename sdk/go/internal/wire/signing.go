@@ -138,26 +138,26 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
 	}
 	if len(values) != 1 {
-		return Run{}, Signed{}, errors.New("the header Concordat-Transaction must appear once")
+		return Run{}, Signed{}, errors.New("the Concordat-Transaction header must appear only once")
 	}
 
 	text, signature, _ := strings.Cut(values[0], ";sig=")
 	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestMessage(method, text), signature) })
 	if signer < 0 {
-		return Run{}, Signed{}, errors.New("the header Concordat-Transaction has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, " +
-			"and no gateway or redirect may change the method. If a gateway has copied the header to a subrequest, give this route Incoming: concordat.Ignore; its writes then commit alone")
+		return Run{}, Signed{}, errors.New("the Concordat-Transaction header has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, and no " +
+			"gateway or redirect may change the method. If a gateway copied the header to a subrequest, give this route Incoming: concordat.Ignore; its writes then commit independently")
 	}
 
 	run, ok := parse(text)
 	if !ok {
-		return Run{}, Signed{}, errors.New("the header Concordat-Transaction is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
+		return Run{}, Signed{}, errors.New("the Concordat-Transaction header is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
 	}
 
 	// Anyone who has seen a header can replay it, so it is valid only for about as long as its run can last.
 	validFrom := run.Expires.Add(-MaxTimeout - clockSkew)
 	validUntil := run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {
-		return Run{}, Signed{}, fmt.Errorf("the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and service differ by less than %v", clockSkew)
+		return Run{}, Signed{}, fmt.Errorf("the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and the service differ by less than %v", clockSkew)
 	}
 	run.Timeout = min(run.Timeout, validUntil.Sub(now))
 

@@ -58,7 +58,7 @@ export async function serve(
   // Another Service has already admitted the request, so this one's routes and keys cannot be enforced.
   if (begun?.joined && services.get(begun) !== service) {
     begun.run(setRollbackOnly);
-    const body = "the Concordat middleware is installed twice; keep one, and name all routes in its option routes\n";
+    const body = "the Concordat middleware is installed twice; keep one, and list all routes in its routes option\n";
     return send({ status: 500, headers: { "content-type": "text/plain; charset=utf-8" }, body }, req, res);
   }
 

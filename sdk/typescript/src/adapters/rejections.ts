@@ -23,7 +23,7 @@ export function tolerateRefusedWork(): void {
     const request = event === "unhandledRejection" ? current() : undefined;
     if (!request?.hasRefusedWork) return emit.call(this, event, ...args);
 
-    const message = `work that was not awaited has failed in transaction ${request.id}: ${messageOf(args[0])}`;
+    const message = `work that was not awaited failed in transaction ${request.id}: ${messageOf(args[0])}`;
     process.emitWarning(message, "ConcordatWarning");
     return true;
   });

@@ -241,7 +241,7 @@ export class Branch implements BranchState {
 
   /** Runs `step`, and closes the connection if it takes longer than both `timeout` and STEP_TIMEOUT. */
   limit<T>(timeout: number, step: () => Promise<T>): Promise<T> {
-    const hang = () => this.sever(new Error("the database did not answer"));
+    const hang = () => this.sever(new Error("the database did not respond"));
     const timer = setTimeout(hang, Math.max(timeout, STEP_TIMEOUT));
     return step().finally(() => clearTimeout(timer));
   }
@@ -365,7 +365,7 @@ export class Branch implements BranchState {
       : ["the request's first statement", "the route or the transaction function"];
     throw scope.failures.fail(
       "rollback-only",
-      `the isolation level comes too late: this work needs ${level}, but ${fixedBy} has fixed it at ` +
+      `the isolation level was set too late: this work needs ${level}, but ${fixedBy} already set it to ` +
         `${this.knownIsolation}; give ${owner} the option isolation: "${level}"`,
     );
   }

@@ -51,7 +51,7 @@ async function releaseCommitted(branch: Branch): Promise<void> {
     await branch.protocol.cleanUp?.();
     branch.release();
   } catch (cause) {
-    const message = `run ${branch.scope.run} has committed in one phase, and its connection is closed because of a later error`;
+    const message = `run ${branch.scope.run} committed in one phase, but its connection was closed because of a later error`;
     process.emitWarning(`${message}: ${messageOf(cause)}`, "ConcordatWarning");
     branch.sever(cause);
   }

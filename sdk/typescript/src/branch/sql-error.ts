@@ -122,7 +122,8 @@ export function readOnlyError(): Error {
   return databaseError("Cannot execute statement in a READ ONLY transaction", fields);
 }
 
-export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
+export const NOTIFY_ADVICE =
+  "have the receiver poll a table instead, as described in docs/guides/job-queues.md for job queues";
 
 /** What the library was doing with a branch when an error occurred. */
 export type Step = "use" | "prepare" | "commit";
@@ -148,7 +149,9 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     return failures.failSecondCall(participant, undefined, scope.inCaller ? SAME_DATABASE : undefined);
   }
   if (state === "YC005")
-    return failures.fail("rollback-only", "a setting was changed in a way that no statement's text shows", { cause });
+    return failures.fail("rollback-only", "a setting was changed in a way that is not visible in the SQL text", {
+      cause,
+    });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
   // A standby refuses to begin a serializable branch, and a read-only session refuses to prepare one. The database's
@@ -157,12 +160,12 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   if (scope.serializable && isReadOnly) {
     return failures.fail(
       "rollback-only",
-      "a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; " +
-        "use a pool of the primary that may write",
+      "a serializable transaction prepares every branch, even one that only reads, which a read replica or a " +
+        "read-only session cannot do; use a read-write pool on the primary",
     );
   }
   if (step === "prepare" && state === "0A000" && messageOf(cause).includes("NOTIFY")) {
-    const message = `a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;
+    const message = `a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;
     return failures.fail("rollback-only", message, { cause });
   }
   if (step === "prepare" && state === "0A000") {

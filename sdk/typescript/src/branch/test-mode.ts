@@ -53,7 +53,7 @@ class TestProtocol implements Protocol {
   }
 
   async commitOnePhase(): Promise<void> {
-    throw new Error("the test mode ignores one-phase commit");
+    throw new Error("test mode ignores one-phase commit");
   }
 
   rollBack(): Promise<void> {

@@ -100,13 +100,14 @@ export class Client {
     try {
       if ((options.id ?? id) !== id) {
         throw new TypeError(
-          "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this function may commit alone",
+          "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this " +
+            "function may commit independently",
         );
       }
       if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
         throw request.failures.fail(
           "rollback-only",
-          "a nested transaction has the option hold, but joins one without it; give the outermost transaction that " +
+          "a nested transaction has the hold option, but joins one without it; give the outermost transaction that " +
             "option",
         );
       }
@@ -131,7 +132,9 @@ export class Client {
    */
   async submit(branches: Payload[], options: SubmitOptions = {}): Promise<Result> {
     if (current())
-      throw new Error("Submit inside a run would commit alone; use addBranch(), or outside() if it may commit alone");
+      throw new Error(
+        "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit independently",
+      );
     if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 
     const addAll = () => branches.forEach(addBranch);

@@ -73,9 +73,9 @@ class ClusterDecision implements Decision {
       checkHeuristic(id, transaction);
       if (transaction.outcome === "ABORT") throw aborted(id, transaction);
       if (transaction.outcome === "COMMIT") {
-        throw new ConcordatError("already-committed", `another call has committed ${id}`, { id });
+        throw new ConcordatError("already-committed", `another call has already committed ${id}`, { id });
       }
-      if (!(await pause(n, signal))) throw new TryError("it is not decided yet").as("unknown-outcome", id);
+      if (!(await pause(n, signal))) throw new TryError("the transaction is still undecided").as("unknown-outcome", id);
     }
   }
 
@@ -223,8 +223,9 @@ function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
   if (outcome === "committed") return { ...resultOf(id, {}), onePhase: true };
 
   const message =
-    `transaction ${id}: its one-phase commit has failed, but the database has not reported a rollback. ` +
-    "The cluster cannot tell whether it has committed, because it has no record of it; check the data before you repeat the work";
+    `transaction ${id}: the one-phase commit returned an error, but the database did not confirm a rollback. The ` +
+    "cluster cannot tell whether the transaction committed, because it keeps no record of one-phase commits; check " +
+    "the data before you repeat the work";
   throw new ConcordatError("unknown-outcome", `${message}: ${messageOf(cause)}`, { id, reason: "ONE_PHASE", cause });
 }
 

@@ -123,7 +123,7 @@ export class Transaction<T> {
     if (!this.#mayRetry) {
       if (cause.kind === "second-call") throw cause; // more retries rarely help, and the error has its own advice
 
-      const advice = `no retry is left; if the function can safely run again, raise the option maxRetries (${this.#maxRetries})`;
+      const advice = `no retries are left; if the function can safely run again, raise the maxRetries option (${this.#maxRetries})`;
       throw new ConcordatError(cause.kind, `${cause.message}; ${advice}`, cause);
     }
 

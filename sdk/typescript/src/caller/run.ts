@@ -154,7 +154,7 @@ export class Run<T> {
       await request.prepare();
 
       const forcesRetry = this.client.coordinator.forceRetry && this.attempt.isFirst && this.attempt.mayRetry;
-      if (forcesRetry) throw request.failures.fail("conflict", "test mode has forced a retry");
+      if (forcesRetry) throw request.failures.fail("conflict", "test mode forced a retry");
       return value;
     } finally {
       options.signal?.removeEventListener("abort", cancel);

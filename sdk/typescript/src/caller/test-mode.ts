@@ -20,7 +20,7 @@ export class TestCluster implements Coordinator {
   async begin({ id = `test-${randomName(20)}`, onlyPayloads }: RunPlan): Promise<Decision> {
     const repeated = this.#committed.has(id);
     if (repeated && !onlyPayloads) {
-      throw new ConcordatError("already-committed", `another call has committed ${id}`, { id });
+      throw new ConcordatError("already-committed", `another call has already committed ${id}`, { id });
     }
 
     return {

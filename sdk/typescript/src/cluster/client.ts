@@ -59,14 +59,14 @@ export class Cluster {
       this.#search = this.#failedNode = undefined;
       return found;
     });
-    return race(this.#search, signal).catch(() => new TryError("no node has answered", 0, {}, false));
+    return race(this.#search, signal).catch(() => new TryError("no node responded", 0, {}, false));
   }
 
   /** Queries all nodes in parallel. Prefers the leader, and uses the node that just failed only as a last resort. */
   #ask(): Promise<Status | TryError> {
     const failed = this.#failedNode;
     let best: Status | undefined;
-    let error = new TryError("no node has answered", 400);
+    let error = new TryError("no node responded", 400);
     return new Promise((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {
         const status = await statusAt(this.transport, node);

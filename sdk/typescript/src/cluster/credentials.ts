@@ -30,7 +30,7 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
     const files = statSync(credentials).isDirectory() ? ["tls.crt", "tls.key", "ca.crt"] : [""];
     const texts = files.map((file) => readFileSync(join(credentials, file), "utf8"));
     const certificates = texts[0]?.match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g) ?? [];
-    if (certificates.length === 0) throw new Error(`${credentials} has no certificate in PEM`);
+    if (certificates.length === 0) throw new Error(`${credentials} contains no certificate in PEM format`);
     if (!token) Object.assign(options, { cert: certificates.join("\n"), key: texts[1] ?? texts[0] });
     options.ca = texts[2] ?? (certificates.length > 1 ? certificates.slice(1) : undefined);
   }

@@ -94,6 +94,6 @@ function reasonToGiveUp(old: Status, news: Status, silent: boolean): string | un
 
   // Compare the terms too, because a lagging node may report the leader of an earlier term.
   const replaced = news.leader !== old.leader && Number(news.term) > Number(old.term);
-  if (replaced) return `no answer, and node ${news.leader} leads now`;
-  return silent ? `the node no longer answers, but ${news.node} does` : undefined;
+  if (replaced) return `no response, and node ${news.leader} is now the leader`;
+  return silent ? `the node no longer responds, but ${news.node} does` : undefined;
 }

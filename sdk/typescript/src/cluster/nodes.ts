@@ -26,7 +26,7 @@ export async function statusAt(transport: Transport, node: string): Promise<Stat
   const status = await transport.send<Status>(`${node}/v1/cluster`, 1000);
   if (status instanceof TryError) return status;
 
-  if (!status.leader && !status.ready) return new TryError(`${node} knows no leader`, 503, { reason: "NO_LEADER" });
+  if (!status.leader && !status.ready) return new TryError(`${node} has no known leader`, 503, { reason: "NO_LEADER" });
 
   // The node has not applied its log yet. Every node would reject a request that lacks the cluster id.
   if (!status.cluster_id) return new TryError(`${node} is still starting`, 503, { reason: "NOT_READY" });

@@ -50,7 +50,10 @@ export class TryError extends Error {
   }
 
   as(kind: ErrorKind, id?: string): ConcordatError {
-    const prefix = kind === "unknown-outcome" ? `the outcome of transaction ${id} is unknown; ask with get(): ` : "";
+    const prefix =
+      kind === "unknown-outcome"
+        ? `the outcome of transaction ${id} is unknown; before you repeat the work, look it up with get(): `
+        : "";
     const { reason, participant } = this.details;
     const message = prefix + this.message + (reason ? ` (${reason})` : "");
     return new ConcordatError(kind, message, { id, reason, participant });
@@ -65,8 +68,8 @@ export class Transport {
   constructor(options: ClusterOptions) {
     if (!options.nodes?.length) {
       throw new TypeError(
-        "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the option " +
-          "nodes; in a test, first call enableTestMode() of concordat/testing",
+        "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the nodes option; " +
+          "in a test, first call enableTestMode() from concordat/testing",
       );
     }
     for (const node of options.nodes) {
@@ -77,7 +80,7 @@ export class Transport {
       if (!/^https?:\/\//.test(node) || !URL.canParse(node))
         throw new TypeError(`the node "${node}" is not a URL such as https://HOST:7201`);
       if (options.token && node.startsWith("http:")) {
-        throw new TypeError(`${node} would get the token without encryption; use https://, or no token`);
+        throw new TypeError(`${node} would receive the token without encryption; use https://, or remove the token`);
       }
     }
     tls.createSecureContext(tlsOptions(options)); // fail early if the credentials are invalid

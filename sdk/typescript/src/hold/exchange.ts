@@ -86,8 +86,9 @@ export class Exchange<T> {
         if (++misses === MAX_MISSES) {
           throw this.#giveUp(
             "lost-hold",
-            `${misses} tries have not reached the replica that holds this transaction's work. Its process has ` +
-              "ended, or the load balancer must hash the header Concordat-Run, or two services have the same name",
+            `${misses} attempts failed to reach the replica that holds this transaction's work. Either that replica ` +
+              "has stopped, the load balancer does not hash the Concordat-Run header, or two services have the same " +
+              "name",
           );
         }
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
@@ -131,7 +132,8 @@ export class Exchange<T> {
     if (!signingKey) {
       throw sender.failures.fail(
         "rollback-only",
-        `a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the value that the service has (${this.describe()})`,
+        "a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the same value as in the " +
+          `services (${this.describe()})`,
       );
     }
 
@@ -194,8 +196,8 @@ export class Exchange<T> {
     }
 
     const failure = kind === "missing-receipt" ? kind : "rollback-only";
-    const verb = refused ? "refused the transaction" : `answered ${failure}`;
-    throw sender.failures.fail(failure, `the service has ${verb} (${what})`, { cause });
+    const verb = refused ? "refused the transaction" : `reported ${failure}`;
+    throw sender.failures.fail(failure, `the service ${verb} (${what})`, { cause });
   }
 
   /** Returns a response's receipts, or undefined if the list is incomplete or does not belong to this run. */

@@ -46,7 +46,8 @@ export class HeldBranch {
     if (this.#statements.irreversibleChange) {
       throw scope.failures.fail(
         "rollback-only",
-        "an earlier call has changed the database session in a way that cannot be undone, so this call would inherit its tenant or role; " +
+        "an earlier call changed the database session in a way that cannot be undone, so this call would inherit its " +
+          "tenant or role; " +
           branch.dialect.irreversibleChangeAdvice,
       );
     }
@@ -78,8 +79,9 @@ export class HeldBranch {
   #failLostLocks(): Error {
     return this.branch.scope.failures.fail(
       "rollback-only",
-      "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; " +
-        'commit in that handler, or give the whole service the option isolation: "repeatable read"',
+      "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released " +
+        "the lock by rolling back; commit in that handler, or give the whole service the option isolation: " +
+        '"repeatable read"',
     );
   }
 

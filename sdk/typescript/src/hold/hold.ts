@@ -132,13 +132,14 @@ export class Hold<Callback> {
     if (limit === 0) {
       throw scope.failures.fail(
         "rollback-only",
-        "this service cannot hold, because its pool has only one connection; raise the pool's size (max or connectionLimit)",
+        "this service cannot hold transactions open, because its pool has only one connection; raise the pool's size " +
+          "(max or connectionLimit)",
       );
     }
 
     await within(scope.poolTimeout, scope.signal, (signal) => pool.slots.take(this, limit, signal)).catch(() => {
       scope.signal.throwIfAborted();
-      const cause = `the pool was at its limit of max holds (${limit}); raise maxHolds or the pool's size`;
+      const cause = `the pool was at its max holds limit (${limit}); raise maxHolds or the pool's size`;
       throw scope.failures.failConflict("lock-timeout", cause);
     });
 

@@ -25,7 +25,8 @@ export class Holder<Callback> implements Registry<Callback> {
     readonly maxHolds: number | undefined,
     readonly onRolledBack: (callbacks: Callback[], run: string) => void,
   ) {
-    if (!isServiceName(name)) throw new TypeError(`serviceName must be 1 to 64 of [A-Za-z0-9._-], got "${name}"`);
+    if (!isServiceName(name))
+      throw new TypeError(`serviceName must be 1 to 64 characters from [A-Za-z0-9._-], got "${name}"`);
     allHolders.add(this as Holder<unknown>);
   }
 

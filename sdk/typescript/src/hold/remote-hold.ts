@@ -56,16 +56,17 @@ export class RemoteHold {
     if (!receipts || !listed || response.status >= 400) {
       throw sender.failures.fail(
         "rollback-only",
-        `the request to prepare has not reached the library in the service ${this.firstTicket[0]}; a gateway, a ` +
-          "router, or a CORS or authentication handler around the middleware has answered instead. Let that pass " +
-          `OPTIONS requests with the header Concordat-Transaction (${what})`,
+        `the prepare request did not reach the library in the service ${this.firstTicket[0]}; a gateway, a router, ` +
+          "or a CORS or authentication handler around the middleware responded instead. Configure it to forward " +
+          `OPTIONS requests with the Concordat-Transaction header (${what})`,
         { cause: body },
       );
     }
     if (sender.parameters.serializable && !receipts.serializable) {
       throw sender.failures.fail(
         "rollback-only",
-        `the service ${this.firstTicket[0]} has prepared its work without confirming that it is serializable; upgrade its library (${what})`,
+        `the service ${this.firstTicket[0]} prepared its work without confirming that it is serializable; upgrade ` +
+          `its library (${what})`,
       );
     }
 
@@ -115,7 +116,7 @@ export class RemoteHolds {
     if (open) {
       throw sender.failures.fail(
         "rollback-only",
-        `the service ${open} has not prepared the work that it holds; check that gateways send OPTIONS requests to ` +
+        `the service ${open} did not prepare the work that it holds; check that gateways send OPTIONS requests to ` +
           "the same service as other requests",
       );
     }

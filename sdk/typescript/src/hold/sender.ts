@@ -68,11 +68,12 @@ export class Sender {
     // With holds, the read and the write would normally share a transaction. But if A calls B and A then fails, B's
     // hold may be rolled back, so that the next call to B begins a new transaction.
     const advice = this.tickets
-      ? "; a failed call may have ended the hold of a service behind it, so run the whole transaction again instead of continuing"
+      ? "; a failed call may have ended the hold of a downstream service, so run the whole transaction again instead " +
+        "of continuing"
       : "";
     throw this.failures.failSecondCall(
       both,
-      `one has read and the other has written, which could lose an update${advice}`,
+      `one call read and the other wrote, which could lose an update${advice}`,
       this.log.adviceAfterProtectedRead(both),
     );
   }

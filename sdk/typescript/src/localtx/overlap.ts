@@ -252,7 +252,7 @@ export class Scheduler {
     this.#overdueWriter = writer;
     if (isRead) return false;
 
-    const problem = `one has written and did not end within ${poolTimeout} ms, while another waited to write`;
+    const problem = `one had uncommitted writes and did not end within ${poolTimeout} ms, while another waited to write`;
     throw this.turns.failures.failConflict("lock-timeout", overlapMessage(problem));
   }
 
@@ -263,7 +263,7 @@ export class Scheduler {
   async #runBeside<T>(job: Job<T>): Promise<T> {
     if (!canRunBeside(job)) {
       throw this.savepoints.failOverlap(
-        "one has written and is still open, while another or a statement on the pool must write",
+        "one is still open with uncommitted writes, while another or a statement on the pool needs to write",
       );
     }
 
@@ -311,7 +311,9 @@ export class Scheduler {
   }
 
   #failHiddenWrite(): Error {
-    return this.savepoints.failOverlap("one has written and is still open, while a query outside it writes too");
+    return this.savepoints.failOverlap(
+      "one is still open with uncommitted writes, while a query outside it also writes",
+    );
   }
 }
 

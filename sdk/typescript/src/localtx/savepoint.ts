@@ -127,8 +127,8 @@ export class Savepoints {
 
     throw this.turns.failures.fail(
       "rollback-only",
-      "a read has written, as through a view, and the rollback after the error of a later read may have undone that; " +
-        "run the read that writes in a local transaction of its own",
+      "a read had a side effect, such as a write through a view, and the rollback after the error of a later read " +
+        "may have undone it; run the read with the side effect in its own local transaction",
       { cause },
     );
   }
@@ -241,12 +241,13 @@ export class Savepoints {
     if (!matters || !(await this.hasWritten(transaction))) return;
 
     if (mustNotWrite) {
-      const message = "a read-only local transaction has written; make it and its session read-write";
+      const message = "a read-only local transaction wrote data; make it and its session read-write";
       throw this.turns.failures.fail("rollback-only", message);
     }
     if (transaction.stale && (await this.branch.preventsLostUpdates())) {
       throw this.failOverlap(
-        "one has read, another has written since, and now the first writes, which could lose an update that the isolation level protects",
+        "one read data, another then wrote, and now the first writes, which could lose an update that the isolation " +
+          "level protects",
       );
     }
     for (const reader of earlierReaders) reader.stale = true;
@@ -271,7 +272,7 @@ export class Savepoints {
     if (index < 0) return;
 
     if (scope.seenByReader) {
-      this.turns.failures.forbidSuccess(overlapMessage("one was rolled back after another could read its writes"));
+      this.turns.failures.forbidSuccess(overlapMessage("one was rolled back after another may have read its writes"));
     }
     try {
       if (!this.#doomed) await branch.step(`ROLLBACK TO SAVEPOINT concordat_${index}`);

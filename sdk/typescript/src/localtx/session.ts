@@ -122,7 +122,8 @@ export class Session {
       if (values.changed) {
         throw this.#failures.fail(
           "rollback-only",
-          "an object among the parameters of a statement was changed before the statement was sent; await the statement first, or give it a copy",
+          "an object passed as a statement parameter was changed before the statement was sent; await the statement " +
+            "first, or give it a copy",
         );
       }
 
@@ -149,8 +150,9 @@ export class Session {
   #failControl(text: string): Error {
     return this.#failures.fail(
       "rollback-only",
-      `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; ` +
-        "take a connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a statement of its own; reset settings and close cursors by name",
+      `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; take a ` +
+        "connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a separate statement; reset settings " +
+        "and close cursors by name",
     );
   }
 
@@ -158,8 +160,9 @@ export class Session {
     if (this.hasForeignState) {
       throw this.#failures.fail(
         "rollback-only",
-        "connections of one request overlap: they share a session, and another one has changed its state, such as the schema or the role; " +
-          "use them one after the other, and reset the state before you release each, or use only one",
+        "connections in the same request overlap: they share a session, and another connection changed its state, " +
+          "such as the schema or the role; use them one after the other, and reset the state before you release " +
+          "each, or use only one",
       );
     }
     if (traits.has("advisory-lock")) this.#noteSessionLock();
@@ -227,7 +230,7 @@ export class Session {
     }
     if (!target) {
       // The savepoint may have been set in a multi-statement string, in which case we cannot emulate its rollback.
-      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
+      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement`;
       throw this.#failures.fail("rollback-only", message);
     }
 
@@ -235,8 +238,9 @@ export class Session {
     // without those writes.
     if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0) {
       this.#failures.forbidSuccess(
-        "a local transaction has written, and has ignored a later error, so it was rolled back instead of committed; let that error " +
-          "end the transaction, or put a savepoint (a nested transaction) around the statement that may fail and catch the error outside it",
+        "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
+          "that error end the transaction, or put a savepoint (a nested transaction) around the statement that may " +
+          "fail and catch the error outside it",
       );
     }
 

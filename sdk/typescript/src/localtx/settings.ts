@@ -23,8 +23,9 @@ export class Settings {
     if (this.#withUnknownSetting && this.#withUnknownSetting !== transaction) {
       throw this.branch.scope.failures.fail(
         "rollback-only",
-        "another local transaction has changed a setting that cannot be restored, so this statement would inherit it; " +
-          "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each statement",
+        "another local transaction changed a setting that cannot be restored, so this statement would inherit it; " +
+          "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each " +
+          "statement",
       );
     }
   }

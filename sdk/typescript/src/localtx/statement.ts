@@ -70,7 +70,7 @@ export class Statements {
       }
 
       if (isRefusedCommit(cause)) {
-        const message = "a statement has tried to commit, as DDL does; run it before or after the transaction";
+        const message = "a statement tried to commit, as DDL does implicitly; run it before or after the transaction";
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;

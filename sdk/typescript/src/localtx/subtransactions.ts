@@ -15,7 +15,8 @@ export function countSubtransaction(statements: Statements, transaction: LocalTr
 /** The warning for a route or a transaction function that writes in many local transactions. */
 export function subtransactionsWarning(subject: string): string {
   return (
-    `${subject} has made 64 or more subtransactions in PostgreSQL, because each write outside a local transaction needs a savepoint. ` +
-    "That slows down the snapshots of other sessions, above all on standbys. Put one local transaction around the loop, or send a batch"
+    `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
+    "needs a savepoint. That slows down the snapshots of other sessions, especially on standbys. Put one local " +
+    "transaction around the loop, or send a batch"
   );
 }

@@ -69,7 +69,7 @@ export class Scope {
 
 export function overlapMessage(problem: string): string {
   return (
-    `local transactions of one request overlap: ${problem}. They share one connection, ` +
-    "so run them one after the other, or do all the work in one of them"
+    `local transactions in the same request overlap: ${problem}. They share one connection, so run them one after ` +
+    "the other, or do all the work in one of them"
   );
 }

@@ -64,7 +64,9 @@ export class Turns {
   /** Returns the error for work that comes after the end of the request. */
   tooLate(): ConcordatError {
     this.wasUsedTooLate = true;
-    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns. ${JOB_ADVICE}`;
+    const message =
+      `the request in transaction ${this.id} has ended; await its work before the response starts or the function ` +
+      `returns. ${JOB_ADVICE}`;
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 

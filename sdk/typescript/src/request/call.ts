@@ -96,7 +96,7 @@ class Call<T> {
       if (request.serializable && this.#pendingSource) {
         forbidSuccessAfter(
           request.sender,
-          `it has failed after a redirect (${this.#pendingSource}), so the reads of that request will not be validated. ` +
+          `it failed after a redirect (${this.#pendingSource}), so the reads of that request will not be validated. ` +
             "Return the call's error, or do not follow the redirect",
         );
       }
@@ -149,8 +149,8 @@ class Call<T> {
       if (target.url.origin !== first.url.origin) {
         throw request.failures.fail(
           "rollback-only",
-          `a redirect leads to another origin, ${target.url.origin}, which must not get the transaction's signed header; ` +
-            `call that URL directly, or turn off redirects for this call (${exchange.describe(response)})`,
+          `a redirect leads to another origin, ${target.url.origin}, which must not receive the transaction's signed ` +
+            `header; call that URL directly, or turn off redirects for this call (${exchange.describe(response)})`,
         );
       }
     }
@@ -168,8 +168,8 @@ class Call<T> {
       if (status) {
         forbidSuccessAfter(
           request.sender,
-          `its response has broken off (${exchange.describe()}: ${status}), so the service's reads will not be validated. ` +
-            "Return the call's error, and run the whole transaction again",
+          `its response was cut off (${exchange.describe()}: ${status}), so the service's reads will not be ` +
+            "validated. Return the call's error, and run the whole transaction again",
         );
       }
       throw error;
@@ -199,9 +199,10 @@ class Call<T> {
     if (!listed || !ticketsFit) {
       throw this.request.failures.fail(
         "missing-receipt",
-        "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
-          "add the middleware to the service, let a cache in front of it pass requests with the header Concordat-Transaction, " +
-          `or make the call in outside() if its work may commit alone (${exchange.describe(response)})`,
+        "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +
+          "transaction; add the middleware to the service, bypass any cache for requests with the " +
+          "Concordat-Transaction header, or make the call in outside() if its work may commit independently " +
+          `(${exchange.describe(response)})`,
       );
     }
 

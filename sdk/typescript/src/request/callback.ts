@@ -43,8 +43,8 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(
-        "a local transaction was rolled back, and a callback of afterCommit() or afterRollback() may belong to it or to work that overlapped it; " +
-          "add the callback after the local commit, when no local transaction is open",
+        "a local transaction was rolled back, and an afterCommit() or afterRollback() callback may belong to it or " +
+          "to work that overlapped it; add the callback after the local commit, when no local transaction is open",
       );
     }
     callback.undone = true;

@@ -45,12 +45,12 @@ export function setRollbackOnly(): void {
   if (!request || request.ended) {
     throw new ConcordatError(
       "no-transaction",
-      "there is no transaction to roll back; ask inTransaction() before you call setRollbackOnly()",
+      "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly()",
     );
   }
 
   // Keep an earlier failure. An error handler may call this in response to a conflict, which must remain retryable.
-  if (!request.failure) request.failures.fail("rollback-only", "the application has called setRollbackOnly()");
+  if (!request.failure) request.failures.fail("rollback-only", "the application called setRollbackOnly()");
 }
 
 /**
@@ -129,7 +129,7 @@ export function independent(): void {
   if (request?.serializable) throw request.failures.fail("rollback-only", REFUSALS.independent);
   if (!request || request.independent) return;
   if (request.usedPool)
-    throw new Error("the request has used a database already; call independent() before the first statement");
+    throw new Error("the request has already used a database; call independent() before the first statement");
   request.independent = true;
 }
 
@@ -144,7 +144,8 @@ export function addBranch({ participant, payload }: Payload): void {
   if (!request || request.role === "service") {
     throw new ConcordatError(
       "no-transaction",
-      "a payload needs a transaction function; call addBranch() in the function of transaction(), or use submit()",
+      "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
+        "submit()",
     );
   }
   request.turns.check();
@@ -158,13 +159,15 @@ export function addBranch({ participant, payload }: Payload): void {
 export function checkSender(request: Request, session: Session): void {
   const sender = current();
   if (sender && sender !== request) {
-    const message = "a statement used a connection of another request; take the connection inside this request";
+    const message =
+      "a statement used a connection that belongs to another request; take the connection inside this request";
     throw sender.failures.fail("rollback-only", message);
   }
 
   if (isOutside() && !session.scope && !request.ended) {
     const message =
-      "outside work used a connection of the transaction, so it cannot commit alone; use the pool in outside()";
+      "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +
+      "pool in outside()";
     throw request.failures.fail("rollback-only", message);
   }
 }

@@ -48,14 +48,14 @@ export class Effects {
 
     if (this.#remoteWrites.some(({ response }) => response?.bodyFailed?.())) {
       failures.forbidSuccess(
-        "the body of a response broke off, so its call seemed to fail, but the call's writes would commit; " +
-          "let the request fail, and run the whole transaction again instead of that call",
+        "a response body was cut off, so the call appeared to fail, but its writes would commit; let the request " +
+          "fail, and run the whole transaction again instead of retrying that call",
       );
     }
     if (this.#remoteWrites.some(({ scopes }) => scopes.some((scope) => scope.undone))) {
       failures.forbidSuccess(
-        "a local transaction or savepoint was rolled back, but a call or payload from the time when it was open would commit; " +
-          "let the request fail, or make the call when no such transaction is open",
+        "a local transaction or savepoint was rolled back, but a call or payload made while it was open would still " +
+          "commit; let the request fail, or make the call when no such transaction is open",
       );
     }
   }

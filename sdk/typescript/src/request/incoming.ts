@@ -134,8 +134,9 @@ export class JoinedRequest implements IncomingRequest {
     this.#checkDidWork(status);
     if (request.noRedirect && [301, 302, 303, 307, 308].includes(status)) {
       request.failures.forbidSuccess(
-        "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. " +
-          "Call the final URL, or turn off redirects in that client and add the adapter that docs/guides/java.md#redirects shows",
+        "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its " +
+          "receipts. Call the final URL, or turn off redirects in that client and add the adapter described in " +
+          "docs/guides/java.md#redirects",
       );
     }
     await request.endWork();
@@ -144,8 +145,8 @@ export class JoinedRequest implements IncomingRequest {
       // The application has chosen not to show this error to the caller, so the message leaves it out.
       throw request.failures.fail(
         "rollback-only",
-        "the handler has failed after a write or a callback, but its response reports success, so the caller could not " +
-          "tell that its work is rolled back; answer errors with a status of 400 or more",
+        "the handler failed after a write or a callback, but its response reports success, so the caller could not " +
+          "tell that its work is rolled back; respond to errors with a status of 400 or more",
       );
     }
 
@@ -245,13 +246,15 @@ export class JoinedRequest implements IncomingRequest {
     if (application.hasWrapped) {
       // Only warn, because this may be legitimate, for example after a cache hit.
       const message =
-        `${head.method} ${head.path} has succeeded in transaction ${request.id} without a wrapped pool or a call. If it has written, ` +
-        "that has committed outside the transaction: wrap the pool, and keep the context with AsyncResource.bind";
+        `${head.method} ${head.path} succeeded in transaction ${request.id} without using a wrapped pool or calling ` +
+        "a service. Anything that it wrote was committed outside the transaction: wrap the pool, and keep the " +
+        "context with AsyncResource.bind";
       route.warnOnce("no work", head.method, message, this.matched);
     } else {
       request.failures.forbidSuccess(
-        "this service has wrapped no pool and no HTTP client, so the handler's work may have committed already; wrap its pool. " +
-          "If it has none and only makes calls with fetch, call registerClient() of concordat/adapter at the start",
+        "this service has not wrapped any pool or HTTP client, so the handler's work may have committed outside the " +
+          "transaction; wrap its pool. If it has none and only makes calls with fetch, call registerClient() from " +
+          "concordat/adapter at startup",
       );
     }
   }

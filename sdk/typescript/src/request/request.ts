@@ -192,8 +192,8 @@ export class Request {
   #timedOut(): ConcordatError {
     const advice =
       this.role === "service"
-        ? "the caller's option timeout, and maxTimeout if this service sets it"
-        : "the option timeout, to at most 60000, and the option deadline";
+        ? "the caller's timeout option, and maxTimeout if this service sets it"
+        : "the timeout option, to at most 60000, and the deadline option";
     const message = `the run took longer than its timeout of ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
     return new ConcordatError("timeout", message, { id: this.id });
   }
@@ -211,7 +211,7 @@ export class Request {
     } else if (!this.isolation || isStricter(level, this.isolation)) {
       throw this.failures.fail(
         "rollback-only",
-        `the isolation level comes too late: the option isolation: "${level}" follows the request's first ` +
+        `the isolation level was set too late: the option isolation: "${level}" follows the request's first ` +
           "statement; set it on the outermost transaction function, or on the route before any middleware that uses " +
           "the database",
       );
@@ -264,7 +264,7 @@ export class Request {
     const hasNoBranch = (this.hold ?? this).branches.size === 0;
     if (this.role === "service" && this.effects.callbacks.length > 0 && hasNoBranch) {
       this.failures.forbidSuccess(
-        "a service learns the outcome from its database, and this request used none; afterCommit() and " +
+        "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
           "afterRollback() need a statement on a wrapped pool",
       );
     }

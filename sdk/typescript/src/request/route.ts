@@ -61,7 +61,9 @@ export class Routes {
 
       const { incoming = service.incoming, isolation = service.isolation, independent = service.independent } = options;
       if (!incoming) {
-        throw new TypeError(`the route "${pattern}" would take no part; give it incoming: "accept", or remove it`);
+        throw new TypeError(
+          `the route "${pattern}" would not accept transactions; give it incoming: "accept", or remove it`,
+        );
       }
       this.#named.push({
         method,

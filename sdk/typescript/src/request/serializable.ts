@@ -32,26 +32,26 @@ export function checkConfirmation(sender: Sender, { response, receipts }: Answer
 function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
   if (!hasValidHeader) {
     return (
-      "A gateway, a router or a service without the library has answered. " +
-      "Return the call's error; after a redirect, call the final URL; or make the call in outside() if its work may commit alone"
+      "A gateway, a router or a service without the library sent the response. Return the call's error; after a " +
+      "redirect, call the final URL; or make the call in outside() if its work may commit independently"
     );
   }
   if (failures.holdMode === "not asked") {
     return (
-      "Return the call's error, or give the caller's transaction the option hold, as in { hold: true }, " +
-      "with which a service keeps the reads of a failed call"
+      "Return the call's error, or set the hold option on the caller's transaction, as in { hold: true }, which lets " +
+      "a service keep the reads of a failed call"
     );
   }
   return (
-    "Return the call's error. A service cannot keep the reads of a failed call if it has max holds 0, " +
-    "if the call is a call-back, or if its own calls have written"
+    "Return the call's error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the " +
+    "call loops back to a waiting service, or if its own calls have written data"
   );
 }
 
 /** Records that the application received a response that may be based on unvalidated reads. */
 export function forbidSuccessAfter(sender: Sender, answer: string): void {
   sender.hasUnvalidatedReads = true;
-  sender.failures.forbidSuccess(`a serializable transaction cannot go on after this call: ${answer}`);
+  sender.failures.forbidSuccess(`a serializable transaction cannot continue after this call: ${answer}`);
 }
 
 /**
@@ -77,9 +77,9 @@ export const REFUSALS = {
     "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
     "Run SQL on a wrapped pool instead, or ask for a weaker level",
   independent:
-    "a serializable transaction cannot have independent work, because two branches in one database could not be ordered. " +
-    "Remove the declaration (the route's option independent, or independent()), and let one service do all the work in that database, " +
-    "with the option hold if it takes several calls",
+    "a serializable transaction cannot have independent work, because two branches in one database could not be " +
+    "ordered. Remove the declaration (the route's independent option, or independent()), and let one service do all " +
+    "the work in that database, with the hold option if it takes several calls",
   nested:
     "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
     "transaction that level. For that level in one database only, ask for it in a local transaction, or in the " +

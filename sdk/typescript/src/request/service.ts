@@ -45,7 +45,7 @@ export interface RequestHead {
   header(name: string): string | null | undefined;
 }
 
-const INSTALLED_TWICE = "the Concordat middleware is installed twice; keep the outer one, and name all routes there";
+const INSTALLED_TWICE = "the Concordat middleware is installed twice; keep the outer one, and list all routes there";
 
 /** A request with a valid transaction header. */
 interface Verified {
@@ -77,15 +77,18 @@ export class Service {
       throw new RangeError(`maxHolds must be a whole number, 0 or more; got ${maxHolds}`);
     }
     if (maxHolds && !serviceName) {
-      throw new TypeError("this service cannot hold, because it has no name; set serviceName, or remove maxHolds");
+      throw new TypeError(
+        "this service cannot hold transactions open, because it has no name; set serviceName, or remove maxHolds",
+      );
     }
 
     this.#routes = new Routes(options);
     this.#keys = loadSigningKeys(options.signingKeys);
     if (this.#routes.anyTakesPart && this.#keys.length === 0 && !application.isInTestMode) {
       throw new TypeError(
-        "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the option signingKeys " +
-          "to the value that its callers have. In a test, or a script that serves nothing, first call enableTestMode() of concordat/testing",
+        "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the " +
+          "signingKeys option to the value that its callers use. In a test, or a script that serves nothing, first " +
+          "call enableTestMode() from concordat/testing",
       );
     }
 
@@ -209,8 +212,8 @@ export class Service {
       if (!holder) {
         throw request.failures.fail(
           "rollback-only",
-          "this service cannot hold, because it has no name; give the middleware the option serviceName, " +
-            "or maxHolds: 0 if no transaction calls it twice",
+          "this service cannot hold transactions open, because it has no name; give the middleware the serviceName " +
+            "option, or maxHolds: 0 if no transaction calls it twice",
         );
       }
 
@@ -251,8 +254,8 @@ export class Service {
 
 function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
   const advice =
-    'name it in the option routes with incoming: "accept", or call it as outside work if it may commit alone';
-  return answered(refusal(`${effectiveMethod} ${path} takes no part in transactions; ${advice}`));
+    'list it in the routes option with incoming: "accept", or call it as outside work if it may commit independently';
+  return answered(refusal(`${effectiveMethod} ${path} does not accept transactions; ${advice}`));
 }
 
 function joinTest(run: Request, head: RequestHead, route: Route): IncomingRequest {
@@ -278,7 +281,7 @@ function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
 
   // Test mode waives "require", because calls carry no header there, and the route could otherwise not be tested.
   if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
-  return answered(reply(400, "this route requires a transaction; call it with the header Concordat-Transaction"));
+  return answered(reply(400, "this route requires a transaction; call it with the Concordat-Transaction header"));
 }
 
 function runRollbackCallbacks(callbacks: ScopedCallback[], run: string): void {

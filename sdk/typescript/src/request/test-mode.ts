@@ -29,8 +29,8 @@ export class RequestFromTest implements IncomingRequest {
     if (this.#countChanges() <= this.#changesBefore) return;
 
     this.request.failures.forbidSuccess(
-      "a request failed after a write or a callback, and test mode cannot undo one request alone; " +
-        "let the transaction function fail too, or run this test against 'concordat dev'",
+      "a request failed after a write or a callback, and test mode cannot roll back a single request; let the " +
+        "transaction function fail too, or run this test against 'concordat dev'",
     );
   }
 

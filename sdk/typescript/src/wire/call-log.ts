@@ -86,7 +86,10 @@ function mayHideBranch({ receipts }: LoggedCall): boolean {
  */
 function adviceForPair(first?: Receipts, second?: Receipts): string {
   if (first?.leaf && second?.leaf && first.service !== second.service) {
-    return `the services ${first.service} and ${second.service} use the same database, and a hold cannot join them: ${INDEPENDENT}`;
+    return (
+      `the services ${first.service} and ${second.service} use the same database, and they cannot share a database ` +
+      `transaction, even with a hold: ${INDEPENDENT}`
+    );
   }
   return ONLY_HOLD;
 }

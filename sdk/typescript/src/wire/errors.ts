@@ -71,5 +71,6 @@ export function messageOf(error: unknown): string {
 
 /** Appended to every error message that a background job can receive. */
 export const JOB_ADVICE =
-  "For a background job, use afterCommit() or a job queue in the database, because the request's rows are not visible before the commit; " +
-  "only the queue survives a crash (see docs/guides/job-queues.md). Use outside() only for work that needs none of those rows and may commit alone";
+  "For a background job, use afterCommit() or a job queue in the database, because the request's rows are not " +
+  "visible before the commit; only the queue survives a crash (see docs/guides/job-queues.md). Use outside() only " +
+  "for work that needs none of those rows and may commit independently";

@@ -8,9 +8,11 @@ import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 /** Messages for the retryable failures, keyed by their name in the Concordat-Receipts header. `other` is never sent. */
 export const CONFLICTS = {
   "lock-timeout": "a branch waited longer than its lock timeout",
-  deadlock: "a branch had a deadlock",
+  deadlock: "a branch was involved in a deadlock",
   serialization: "a branch had a serialization failure",
-  "lost-hold": "a service has lost its hold on the transaction's earlier calls, as after a restart or its maxTimeout",
+  "lost-hold":
+    "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
+    "maxTimeout",
   other: "the transaction had a conflict",
 };
 export type ConflictKind = keyof typeof CONFLICTS;
@@ -53,14 +55,16 @@ export class Failures {
   }
 
   failSecondCall(participant: string, detail?: string, advice = SECOND_CALL_ADVICE[this.holdMode]): ConcordatError {
-    const message = `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction; ${advice}`;
+    const message =
+      `second call to participant ${participant}: this transaction has already used that database, in a separate ` +
+      `database transaction; ${advice}`;
     return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
   }
 
   /** Marks the run as rollback-only, because the outer function might catch the error and return normally. */
   failNestedFunction(cause: unknown): void {
     if (this.failure) return;
-    this.#ofNestedFunction = this.fail("rollback-only", "the function of a nested transaction failed", { cause });
+    this.#ofNestedFunction = this.fail("rollback-only", "a nested transaction function failed", { cause });
   }
 
   /**
@@ -82,15 +86,16 @@ export class Failures {
     if (failure.kind !== "conflict" || !failure.cause) throw failure;
 
     const message =
-      "an earlier conflict has failed this run; let this error propagate, so that the caller can retry the whole transaction";
+      "this run already failed because of an earlier conflict; let this error propagate, so that the caller can " +
+      "retry the whole transaction";
     throw new ConcordatError("conflict", message, { id });
   }
 
   failSessionLock(): ConcordatError {
     return this.fail(
       "rollback-only",
-      "this session lock would be released before the global commit, and so protect nothing; use a row lock (SELECT … FOR UPDATE). " +
-        "In PostgreSQL, you can also send the lock and the unlock as statements of their own",
+      "this session lock would be released before the global commit, and so would protect nothing; use a row lock " +
+        "(SELECT … FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate statements",
     );
   }
 

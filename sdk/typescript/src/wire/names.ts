@@ -23,7 +23,8 @@ export function qualifierOf(receipt: string, run: string): string | undefined {
 export const millis = (ms: number) => Math.min(Math.max(Math.ceil(ms), 1), MAX_TIMEOUT);
 
 export function checkId(id: string): void {
-  if (!isId(id)) throw new TypeError(`id must be 1 to 48 of [A-Za-z0-9._-], not only dots; got "${id.slice(0, 64)}"`);
+  if (!isId(id))
+    throw new TypeError(`id must be 1 to 48 characters from [A-Za-z0-9._-], not only dots; got "${id.slice(0, 64)}"`);
 }
 
 /** Returns a random string of lowercase letters and digits, with 5 bits of entropy per character. */

@@ -7,21 +7,24 @@
 /** The suite in test/sdk requires this warning in every message that suggests independent calls. */
 const RISK_OF_INDEPENDENCE = "can lose updates";
 export const INDEPENDENT =
-  `let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}; ` +
-  "only if they share no rows and the transaction is not serializable, " +
-  "declare both independent, with the route's option independent (independent: true; in a caller, call independent() first)";
+  "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, " +
+  `and ${RISK_OF_INDEPENDENCE}; only if they share no rows and the transaction is not serializable, declare both ` +
+  "independent, with the route's independent option (independent: true; in a caller, call independent() first)";
 
-export const SAME_DATABASE = `two services, a service and the caller, or two pools use the same database, and a hold cannot join them: ${INDEPENDENT}`;
+export const SAME_DATABASE =
+  "two services, a service and the caller, or two pools use the same database, and they cannot share a database " +
+  `transaction, even with a hold: ${INDEPENDENT}`;
 /** For two calls that reach the same service. */
 export const ONLY_HOLD =
-  "set the option hold on the caller's transaction, as in { hold: true }, " +
-  "so that a service runs all its calls in one database transaction; every service on the way must allow holds";
+  "set the hold option on the caller's transaction, as in { hold: true }, so that a service runs all its calls in " +
+  "one database transaction; every service in the call chain must allow holds";
 /** For a single call that was delivered twice. */
 export const REPEATED =
-  "a client or proxy has repeated a call that was already being served; give that call a longer timeout, or turn off its retries";
+  "a client or proxy repeated a call that was already being served; give that call a longer timeout, or turn off its " +
+  "retries";
 export const REPEATED_OR_SHARED =
-  "if only this service uses that database, a client or proxy has repeated a call: give it a longer timeout. " +
-  `If another service, the caller or a second pool uses the same database: ${INDEPENDENT}`;
+  "if only this service uses that database, a client or proxy repeated a call: give it a longer timeout. If another " +
+  `service, the caller or a second pool uses the same database: ${INDEPENDENT}`;
 
 /**
  * The default advice, keyed by whether the request uses a hold and, if not, why. Unless it was asked to hold, a service
@@ -31,12 +34,15 @@ export const REPEATED_OR_SHARED =
  */
 export const SECOND_CALL_ADVICE = {
   "not asked":
-    "if both calls go to one service, give the caller's transaction the option hold, as in { hold: true }; every service on the way must allow holds. " +
-    `If two services, or a service and the caller, use the same database, a hold does not help: ${INDEPENDENT}`,
+    "if both calls go to one service, set the hold option on the caller's transaction, as in { hold: true }; every " +
+    "service in the call chain must allow holds. If two services, or a service and the caller, use the same " +
+    `database, a hold does not help: ${INDEPENDENT}`,
   "turned off":
-    "this service has max holds 0; raise its option maxHolds. " +
-    `If another service or the caller uses the same database, that does not help: ${INDEPENDENT}`,
-  "call-back": `this is a call-back to a service that is waiting for its own call; pass the data with that call, or call after its response. Otherwise: ${INDEPENDENT}`,
+    "this service has max holds set to 0; raise its maxHolds option. If another service or the caller uses the same " +
+    `database, that does not help: ${INDEPENDENT}`,
+  "call-back":
+    "this call loops back to a service that is still waiting for its own outgoing call; pass the data with that " +
+    `call, or call this service after it has responded. Otherwise: ${INDEPENDENT}`,
   holding: REPEATED_OR_SHARED,
 };
 export type HoldMode = keyof typeof SECOND_CALL_ADVICE;

@@ -100,7 +100,7 @@ export function verifyRequest(
 ): { parameters: RunParameters; call: CallSignature } | { refusal: string } {
   if (keys.length === 0) {
     return {
-      refusal: "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers have",
+      refusal: "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers use",
     };
   }
 
@@ -109,22 +109,22 @@ export function verifyRequest(
   if (!key) {
     return {
       refusal:
-        "the header Concordat-Transaction has no valid signature, or is repeated; send it once, let no gateway or " +
-        "redirect change the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a gateway has " +
-        'copied it to a subrequest, give this route incoming: "ignore"; its writes then commit alone',
+        "the Concordat-Transaction header has no valid signature, or is repeated; send it once, make sure that no " +
+        "gateway or redirect changes the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a " +
+        'gateway copied it to a subrequest, give this route incoming: "ignore"; its writes then commit independently',
     };
   }
 
   const parameters = parseRequest(value);
   if (!parameters)
-    return { refusal: "the header Concordat-Transaction is malformed; send it with one of Concordat's libraries" };
+    return { refusal: "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries" };
 
   const validFor = parameters.expires + CLOCK_SKEW - now;
   if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
     return {
       refusal:
-        "the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and " +
-        "service differ by less than 30 s",
+        "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +
+        "the service differ by less than 30 s",
     };
   }
   return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };

@@ -14,8 +14,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-var errRedirectRejected = errors.New("the HTTP client has discarded a redirect without following it. To stop at a redirect, " +
-	"return http.ErrUseLastResponse from CheckRedirect, and make concordat.Transport the outermost transport")
+var errRedirectRejected = errors.New("the HTTP client discarded a redirect without following it. To stop at a redirect, return " +
+	"http.ErrUseLastResponse from CheckRedirect, and make concordat.Transport the outermost transport")
 
 // watchedBody detects errors that reach the application after the transport has already accepted the response's
 // receipts. The application considers such a call failed, so its writes must not commit.
@@ -47,7 +47,7 @@ func watchBody(ctx context.Context, call request.Call, resp *http.Response) {
 func (b *watchedBody) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	if err != nil && err != io.EOF && !b.closed.Load() {
-		b.undelivered(fmt.Errorf("the body of a response broke off: %w", err))
+		b.undelivered(fmt.Errorf("a response body was cut off: %w", err))
 	}
 	return n, err
 }

@@ -64,7 +64,7 @@ func (o *handlerOutcome) lacksAdapter() bool {
 	}
 }
 
-var errFiber = errors.New("this service uses Fiber, which runs its handlers after the middleware has returned, so their writes would commit alone; serve this route with net/http")
+var errFiber = errors.New("this service uses Fiber, which runs its handlers after the middleware has returned, so their writes would commit outside the transaction; serve this route with net/http")
 
 // isFiberAdaptor reports whether next is the placeholder that Fiber's adaptor.HTTPMiddleware passes to a middleware.
 func isFiberAdaptor(next http.Handler) bool {

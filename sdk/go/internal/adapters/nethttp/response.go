@@ -248,7 +248,7 @@ func (b *bufferedResponse) close() {
 }
 
 func (b *bufferedResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
-	return nil, nil, fmt.Errorf("concordat: a hijacked connection cannot return receipts; send an ordinary response, or make the call with concordat.Outside if its work may commit alone: %w", http.ErrNotSupported)
+	return nil, nil, fmt.Errorf("concordat: a hijacked connection cannot return receipts; send an ordinary response, or make the call with concordat.Outside if its work may commit independently: %w", http.ErrNotSupported)
 }
 
 // CloseNotify is deprecated in net/http, but gin needs it to stream.

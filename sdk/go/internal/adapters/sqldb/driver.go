@@ -31,6 +31,6 @@ func checkDriver(importPath string) error {
 	if !otherDatabases.MatchString(importPath) || request.TestMode.Load() {
 		return nil
 	}
-	return fmt.Errorf("concordat: WrapDB needs a pool of PostgreSQL, MariaDB or MySQL, but its driver is %s. "+
-		"A test may use it if it calls concordat.NewTestClient first", importPath)
+	return fmt.Errorf("concordat: WrapDB needs a PostgreSQL, MariaDB or MySQL pool, but its driver is %s. A test may use "+
+		"it if it calls concordat.NewTestClient first", importPath)
 }

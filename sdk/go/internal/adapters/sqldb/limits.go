@@ -40,7 +40,7 @@ func signOfMisplacedLimits(wrapped, own sql.DBStats) string {
 	case wrapped.MaxOpenConnections > 0, wrapped.MaxIdleClosed+wrapped.MaxIdleTimeClosed+wrapped.MaxLifetimeClosed > 0:
 		return "a limit is set on a wrapped pool"
 	case keepsTooFewIdle:
-		return "the pool that you have passed to WrapDB keeps closing and opening connections, which is slow, because it may keep too few idle ones"
+		return "the pool passed to WrapDB keeps closing and opening connections, which is slow, because its limit on idle connections is too low"
 	}
 	return ""
 }

@@ -46,5 +46,5 @@ function driverOf(module: object): Driver<EventEmitter> {
     instrumentMysql2(module);
     return mysql2Driver;
   }
-  throw new TypeError("the driver of the pool must be the module pg or mysql2");
+  throw new TypeError("the pool's driver must be the pg or mysql2 module");
 }

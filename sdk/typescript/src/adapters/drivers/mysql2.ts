@@ -109,7 +109,8 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       ping: (callback: unknown) => statement("query")("SELECT 1", callback),
       addCommand() {
         throw new Error(
-          "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may commit alone",
+          "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may " +
+            "commit independently",
         );
       },
       release: () => session.release(resets),
@@ -147,7 +148,8 @@ export function instrumentMysql2(module: object): void {
 export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!pool.releaseConnection) {
     throw new TypeError(
-      "wrap() needs a pool of the package mysql2, from createPool(); a single connection or another driver cannot take part",
+      "wrap() needs a pool from the mysql2 package, created with createPool(); a single connection or another driver " +
+        "cannot take part",
     );
   }
   if (wrapped.has(pool)) return;

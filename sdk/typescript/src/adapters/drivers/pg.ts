@@ -52,7 +52,8 @@ export const pgDriver: Driver<Client> = {
         const [config] = args;
         if (isCursor(config)) {
           throw new Error(
-            "a cursor or stream would block the connection of the branch; read in pages, or in outside(), where statements commit alone and do not see the writes of the transaction",
+            "a cursor or stream would block the connection of the branch; read in pages, or in outside(), where " +
+              "statements commit independently and do not see the writes of the transaction",
           );
         }
 
@@ -95,11 +96,11 @@ export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): 
 }
 
 export function wrapPgPool(pool: Pool, options: PoolOptions): void {
-  if ("connectionParameters" in pool) throw new TypeError("wrap() needs a pool; replace new Client() by new Pool()");
+  if ("connectionParameters" in pool) throw new TypeError("wrap() needs a pool; replace new Client() with new Pool()");
   if (!("idleCount" in pool)) {
     throw new TypeError(
-      "wrap() needs a Pool of the package pg, and another driver, such as postgres.js, cannot take part; " +
-        "connect with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres)",
+      "wrap() needs a Pool from the pg package, and another driver, such as postgres.js, cannot take part; connect " +
+        "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres)",
     );
   }
   if (wrapped.has(pool)) return;

@@ -62,7 +62,7 @@ export function join<Connection extends EventEmitter>(
   { participant, strict }: PoolOptions,
 ): JoinedPool<Connection> {
   if (participant !== undefined && !isParticipant(participant)) {
-    throw new TypeError(`participant must be 1 to 64 of [a-z0-9-], got "${participant}"`);
+    throw new TypeError(`participant must be 1 to 64 characters from [a-z0-9-], got "${participant}"`);
   }
 
   application.hasWrapped = true;
@@ -89,8 +89,9 @@ export function join<Connection extends EventEmitter>(
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw request.failures.fail(
         "rollback-only",
-        "a listener of the pool's event acquire or release sends statements, but all work of a transaction shares one session, which is taken only once; " +
-          "send them yourself after you take a connection, or once when the pool opens it",
+        "a listener for the pool's acquire or release event sends statements, but all work of a transaction shares " +
+          "one session, which is taken only once; send them yourself after you take a connection, or once when the " +
+          "pool opens it",
       );
     }
     checkedOut.add(branch);

@@ -113,8 +113,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
   });
 
   const gone = () =>
-    (state === "buffering" || state === "preparing") &&
-    request.cancel(new Error("the caller has closed the connection"));
+    (state === "buffering" || state === "preparing") && request.cancel(new Error("the caller closed the connection"));
   res.once("close", gone);
   if (res.destroyed) gone();
   // On timeout, flush a response that has started but not ended, so that it does not hang.

@@ -45,7 +45,9 @@ function warn(cause: unknown): void {
   if (warned) return;
   warned = true;
 
-  const message = `workers cannot pass requests to each other, so calls to a hold need more tries; set TMPDIR to a short, writable path: ${cause}`;
+  const message =
+    "workers cannot forward calls to each other, so calls to a hold need more attempts; set TMPDIR to a short, " +
+    `writable path: ${cause}`;
   process.emitWarning(message, "ConcordatWarning");
 }
 

@@ -24,7 +24,7 @@ def _send_outside_runs(*args: Any, **options: Any) -> Any:
     if request := current():
         raise request.state.forbid(
             "a Celery task would start before the global commit, and also after a rollback; Django's delay_on_commit "
-            f"waits like a callback. {JOB_ADVICE}"
+            f"waits for the global commit, as an after-commit callback does. {JOB_ADVICE}"
         )
     return _send_task(*args, **options)
 

@@ -35,16 +35,16 @@ _UNSEEN = Statement({"write"})  # stands for driver operations whose SQL the lib
 
 _REFUSALS: dict[Trait, str] = {
     "control": (
-        "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so "
-        "the text was not sent: begin and end local transactions through the ORM, and reset settings by name"
+        "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
+        "sent: begin and end local transactions through the ORM, and reset settings by name"
     ),
     "notify": (
-        "PostgreSQL cannot prepare NOTIFY or LISTEN: let the receiver poll a table instead, as "
-        "docs/guides/job-queues.md shows for job queues"
+        "PostgreSQL cannot prepare NOTIFY or LISTEN: have the receiver poll a table instead, as described in "
+        "docs/guides/job-queues.md for job queues"
     ),
     "session-lock": (
         "this session lock would be released before the global commit, and so would protect nothing: use a row lock "
-        "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as statements of their own"
+        "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate statements"
     ),
 }
 
@@ -98,7 +98,7 @@ class Connection:
         """Like ``lend``, for when the application is about to send SQL that the library cannot inspect."""
         self.lend()
         self.branch.unrestorable_session = (
-            "that call has used the driver's own connection, where the library cannot see a SET: send its statements "
+            "that call used the underlying driver connection, where the library cannot see a SET: send its statements "
             "through the ORM's connection, or make it the last call to this service"
         )
 
@@ -291,7 +291,7 @@ class Cursor:
                 self._cursor.close()
             except Exception as error:
                 branch.notice(error)
-                raise branch.state.forbid(f"a statement has failed after its first result: {error}", error) from error
+                raise branch.state.forbid(f"a statement failed after its first result: {error}", error) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
         if hasattr(query, "as_string"):  # built with psycopg's sql module

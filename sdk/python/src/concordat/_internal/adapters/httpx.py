@@ -87,7 +87,7 @@ def _is_connect_error(error: Exception) -> bool:
 def _current_call() -> OutgoingCall:
     if call := OutgoingCall.current():
         return call
-    raise Error("this call has bypassed the wrapped client's method send: wrap the client before it is passed on")
+    raise Error("this call bypassed the send method of the wrapped client: wrap the client before it is passed on")
 
 
 def _without_header(request: Any) -> Any:

@@ -19,7 +19,7 @@ _SUPPORTED = {
 
 def needs(module: str) -> str:
     """Return the start of an error about a framework's version."""
-    return f"concordat needs {_SUPPORTED[module][1]}, and finds version {_version(module)}"
+    return f"concordat needs {_SUPPORTED[module][1]}, but found version {_version(module)}"
 
 
 def check(module: str) -> None:

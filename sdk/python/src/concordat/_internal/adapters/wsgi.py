@@ -53,8 +53,8 @@ class Middleware:
         self._service = Service(**options)
         if options.get("max_holds") and not options.get("threads"):
             raise ValueError(
-                "this service cannot hold, because WSGI does not tell the number of threads: give the middleware the "
-                "option threads, with the value of the server's --threads, or remove max_holds"
+                "this service cannot hold transactions open, because WSGI does not report the number of threads: give "
+                "the middleware the threads option, with the value of the server's --threads, or remove max_holds"
             )
 
         self._service.check_holding(self._default_name())

@@ -408,7 +408,7 @@ class Branch(ABC):
         elif code == IMPLICIT_COMMIT:
             # The statement would have succeeded without Concordat, so the application cannot be expecting this error.
             advice = "run DDL, TRUNCATE or such a procedure before or after the transaction"
-            self.state.forbid(f"a statement has tried to commit, as DDL does: {advice} ({error})", error)
+            self.state.forbid(f"a statement tried to commit, as DDL does implicitly: {advice} ({error})", error)
 
     def defer(self, *statements: str) -> None:
         """Queue statements to be sent before the next query, in a single round trip if the driver allows."""
@@ -588,7 +588,7 @@ class Branch(ABC):
         """
         return self.state.forbid(
             "a serializable transaction prepares every branch, even one that only reads, which a read replica or a "
-            "read-only session cannot do: use a connection to the primary that may write"
+            "read-only session cannot do: use a read-write connection to the primary"
         )
 
     def _lost(self) -> Error:
@@ -657,7 +657,7 @@ class Branch(ABC):
         if strictest(actual, wanted) != actual:
             owner = "the whole service" if self.held else "its route or transaction"
             raise self.state.forbid(
-                f"the isolation level comes too late: the database transaction has begun with {actual}, which cannot "
+                f"the isolation level was set too late: the database transaction began with {actual}, which cannot "
                 f'change: give {owner} the option isolation="{wanted}"'
             )
 

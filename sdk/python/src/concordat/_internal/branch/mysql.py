@@ -208,7 +208,9 @@ class MySQLBranch(Branch):
             with self.fragile():
                 self.query(self._end_branch)
         except Exception as error:
-            message = "transaction %s has committed in one phase, and its connection is closed after a later error: %s"
+            message = (
+                "transaction %s committed in one phase, but its connection was closed because of a later error: %s"
+            )
             logger.warning(message, self.state.id, error)
         self._succeeded = True
 

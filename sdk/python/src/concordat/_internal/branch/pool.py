@@ -33,7 +33,7 @@ class Database:
     def __init__(self, dialect: Dialect, participant: str | None, refusal: str) -> None:
         """``refusal`` is the error message for using the pool in a transaction if the dialect is UNSUPPORTED."""
         if participant is not None and not re.fullmatch(PARTICIPANT, participant):
-            raise ValueError(f"participant must be 1 to 64 of [a-z0-9-], not {participant!r}")
+            raise ValueError(f"participant must be 1 to 64 characters from [a-z0-9-], not {participant!r}")
         self.dialect = dialect
         self.participant = participant
         self.refusal = refusal

@@ -29,8 +29,8 @@ from .statement import UNKNOWN, Statement
 
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
-    "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it "
-    "by a rollback or by closing its session. Commit in that handler, or give the service the option "
+    "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the "
+    "lock by rolling back or by closing its session. Commit in that handler, or give the service the option "
     'isolation="REPEATABLE READ"'
 )
 
@@ -100,7 +100,7 @@ class PostgresBranch(Branch):
         # With no transaction open, the statement would autocommit.
         if _has_left_transaction(self.lease.driver):
             raise self.state.forbid(
-                "the application has ended the transaction on the driver's own connection, as with "
+                "the application ended the transaction on the underlying driver connection, for example with "
                 "cursor.connection.rollback(): end local transactions through the ORM"
             )
 
@@ -122,7 +122,7 @@ class PostgresBranch(Branch):
             if statement.names_session_lock or self._locks_changed:
                 self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
         except Exception as error:
-            raise self.state.forbid(f"the database refuses a session lock: {error}", error) from error
+            raise self.state.forbid(f"the database rejected a session lock: {error}", error) from error
         self._locks_changed = statement.names_session_lock
 
     def _find_exempt_locks(self) -> str:
@@ -308,8 +308,8 @@ class PostgresBranch(Branch):
             )
         elif error_code(error) == NOT_SUPPORTED and "NOTIFY" in str(error):
             self.state.forbid(
-                "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare: let the receiver poll a "
-                "table instead, as docs/guides/job-queues.md shows for job queues such as Procrastinate",
+                "a trigger or function sent NOTIFY, which PostgreSQL cannot prepare: have the receiver poll a table "
+                "instead, as described in docs/guides/job-queues.md for job queues such as Procrastinate",
                 error,
             )
         elif error_code(error) == NOT_SUPPORTED:

@@ -56,6 +56,6 @@ def _recording_failure(branch: Branch, goal: str) -> Iterator[None]:
         if branch.state.header.serializable and error_code(error) in READ_ONLY_SESSION:
             branch.refuse_read_only()
         if branch.held and not branch.state.failure and is_disconnection(error):
-            branch.fail(lost_hold(f"its connection to the database has ended: {error}", error))
+            branch.fail(lost_hold(f"its database connection was closed: {error}", error))
         if not branch.state.failure:
             branch.fail(Failure(RollbackOnlyError, f"the branch could not be {goal}: {error}", error))

@@ -91,7 +91,7 @@ class RunState:
         with self.mutex:
             if self.may_commit():
                 self._failed_in_nested_function = True
-                self.forbid(f"the function of a nested transaction failed: {raised!r}", raised)
+                self.forbid(f"a nested transaction function failed: {raised!r}", raised)
 
     def failure_overrides(self, raised: BaseException) -> bool:
         """Return whether to raise the run's failure in place of the transaction function's own exception."""

@@ -67,7 +67,7 @@ class Client:
             ca = ca or os.environ.get("CONCORDAT_CA")
 
         if isinstance(nodes, str):
-            raise TypeError("nodes is a list of URLs, not a string")
+            raise TypeError("nodes must be a list of URLs, not a string")
         for path in filter(None, [credentials, ca]):
             os.stat(path)  # a wrong path would otherwise look like an unreachable cluster
 
@@ -288,13 +288,15 @@ async def _arun(client: Client | None, options: Options, function: Callable[[], 
 
 async def _join(request: Request, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Any:
     if options.id:
-        advice = "let the outermost caller choose it, or use concordat.outside() if this function may commit alone"
+        advice = (
+            "let the outermost caller choose it, or use concordat.outside() if this function may commit independently"
+        )
         raise Error(f"a nested transaction joins the run, so it cannot choose the id; {advice}", request.id)
     request.state.check()
 
     if options.hold and request.header.tickets is None and not request.in_test_mode:
         raise request.state.forbid(
-            "a nested transaction has the option hold, but joins a transaction without it: set it on the outermost one"
+            "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost one"
         )
     if options.serializable and not request.header.serializable:
         raise request.state.forbid(NESTED_REFUSAL)

@@ -77,13 +77,13 @@ class Committer:
             other = answer.get("transaction") or {}
             outcome = _outcome(id, other)
             if outcome is Outcome.COMMIT:
-                raise AlreadyCommittedError(f"another call has committed {id}", id)
+                raise AlreadyCommittedError(f"another call has already committed {id}", id)
             if outcome is Outcome.ABORT:
                 raise _aborted(id, other)
 
             seen_undecided = True
             if not await backoff.pause():
-                raise UnknownOutcomeError(f"another call has begun transaction {id}, which is still undecided", id)
+                raise UnknownOutcomeError(f"another call began transaction {id}, which is still undecided", id)
 
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
         """Commit a transaction that consists only of payloads."""
@@ -147,9 +147,9 @@ class Committer:
         self.report.note_failure("UNAVAILABLE")
         cause = run.branches[0].commit_error
         message = (
-            f"transaction {run.id}: its one-phase commit has failed, but the database has not reported a rollback. The "
-            "cluster cannot tell whether it has committed, because it has no record of it: check the data before you "
-            f"repeat the work ({cause})"
+            f"transaction {run.id}: the one-phase commit returned an error, but the database did not confirm a "
+            "rollback. The cluster cannot tell whether the transaction committed, because it keeps no record of "
+            f"one-phase commits: check the data before you repeat the work ({cause})"
         )
         error = UnknownOutcomeError(message, run.id, "ONE_PHASE")
         error.__cause__ = cause
@@ -266,5 +266,8 @@ class Committer:
         return Result(None, id, tuple(answer.get("pending", ())), results)
 
     def _unknown(self, error: ClusterError) -> UnknownOutcomeError:
-        message = f"the outcome of transaction {error.id} is unknown: ask for it with Client.get ({error})"
+        message = (
+            f"the outcome of transaction {error.id} is unknown: look it up with Client.get before you repeat the work "
+            f"({error})"
+        )
         return UnknownOutcomeError(message, error.id)

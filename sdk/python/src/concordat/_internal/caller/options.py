@@ -52,7 +52,7 @@ class Options:
 
     def __post_init__(self) -> None:
         if self.id is not None and not re.fullmatch(ID, self.id):
-            raise ValueError(f"id must be 1 to 48 of [A-Za-z0-9._-], not only dots; got {self.id!r}")
+            raise ValueError(f"id must be 1 to 48 characters from [A-Za-z0-9._-], not only dots; got {self.id!r}")
         if not 0 < self.timeout <= MAX_TIMEOUT or self.deadline <= 0:
             raise ValueError(f"timeout and deadline must be above 0, and timeout at most {MAX_TIMEOUT:g} seconds")
         if self.max_retries is not None and self.max_retries < 0:

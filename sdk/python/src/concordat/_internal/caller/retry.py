@@ -142,8 +142,8 @@ class Transaction:
     async def submit(self, payloads: Mapping[str, object]) -> Result[None]:
         if request := current():
             raise Error(
-                "Submit inside a run would commit alone: use add_payload, "
-                "or concordat.outside() if it may commit alone",
+                "Submit inside a run would commit independently: use add_payload, or concordat.outside() if it may "
+                "commit independently",
                 request.id,
             )
         branches = [payload_branch(participant, payload) for participant, payload in payloads.items()]
@@ -196,7 +196,7 @@ class Transaction:
                 await self._committer.await_unused(self._chosen_id)  # another call may have committed it
         if not self._attempts.may_retry:
             retries = self._attempts.retries
-            advice = f"if the function can safely run again, raise the option max_retries, which is {retries}"
+            advice = f"if the function can safely run again, raise the max_retries option, which is {retries}"
             _extend_message(error, advice)
         raise error
 

@@ -70,9 +70,9 @@ class Run(Request):
             timeout = _TEST_TIMEOUT
         self.cut_short = timeout < options.timeout
         if self.cut_short:
-            limit = "the deadline: raise the option deadline, or do less"
+            limit = "the deadline: raise the deadline option, or do less work in the transaction"
         else:
-            limit = f"its timeout of {timeout:g} s: raise the option timeout, or do less"
+            limit = f"its timeout of {timeout:g} s: raise the timeout option, or do less work in the transaction"
 
         age = time.monotonic() - attempts.started
         lock_timeout, self.detects_deadlocks = choose_lock_timeout(

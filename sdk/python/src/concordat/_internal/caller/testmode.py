@@ -34,7 +34,7 @@ class CommitterInTestMode(Committer):
 
     async def await_unused(self, id: str) -> None:
         if id in self._mode._committed_ids:
-            raise AlreadyCommittedError(f"another call has committed {id}", id)
+            raise AlreadyCommittedError(f"another call has already committed {id}", id)
 
     async def _release(self, run: Run) -> str | None:
         return None
@@ -47,7 +47,7 @@ class CommitterInTestMode(Committer):
 
     async def _commit(self, run: Run) -> Result[None]:
         if self._mode.force_retry and self._attempts.may_retry and not self._attempts.retries:
-            raise RetryError(ConflictError("test mode has forced a retry", run.id))
+            raise RetryError(ConflictError("test mode forced a retry", run.id))
 
         for branch in run.branches:
             assert isinstance(branch, OrdinaryBranch)

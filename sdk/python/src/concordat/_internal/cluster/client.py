@@ -146,7 +146,7 @@ class Cluster:
 
         arrived = time.monotonic()
         if not search.acquire(timeout=max(0, deadline - arrived)):
-            raise TryError("no node has answered", sent=False)
+            raise TryError("no node responded", sent=False)
         try:
             if status := self._fresh():
                 return status

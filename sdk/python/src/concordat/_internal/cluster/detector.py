@@ -110,5 +110,5 @@ def _reason_to_give_up(old: Status, news: Status, silent: bool) -> str | None:
     # Compare the terms too, because a lagging node may report the leader of an earlier term.
     leader, is_later = news.body.get("leader"), int(news.body.get("term", 0)) > int(old.body.get("term", 0))
     if leader != old.body.get("leader") and is_later:
-        return f"no answer, and node {leader} leads now"
-    return f"the node no longer answers, but {news.node.url} does" if silent else None
+        return f"no response, and node {leader} is now the leader"
+    return f"the node no longer responds, but {news.node.url} does" if silent else None

@@ -78,7 +78,7 @@ class Node:
         if self._address.scheme not in ("http", "https") or not self._address.hostname:
             raise ValueError(f"the node {url!r} is not a URL such as https://HOST:PORT")
         if token and self._address.scheme == "http":
-            raise ValueError(f"{url} would get the token without encryption: use https://, or no token")
+            raise ValueError(f"{url} would receive the token without encryption: use https://, or remove the token")
         self._credentials = credentials
         self._token = token
         self._ca = ca
@@ -96,7 +96,7 @@ class Node:
         asked = time.monotonic()
         body = self.send("/v1/cluster", None, {}, timeout)
         if not body.get("leader") and not body.get("ready"):
-            raise TryError(f"{self.url} knows no leader", status=503)
+            raise TryError(f"{self.url} has no known leader", status=503)
         # The node has not applied its log yet. Every node would reject a request that lacks the cluster id.
         if not body.get("cluster_id"):
             raise TryError(f"{self.url} is still starting", status=503)

@@ -178,9 +178,9 @@ class Exchange:
     async def _after_miss(self, misses: int, deadline: float) -> None:
         if misses >= _MAX_MISSES or time.monotonic() >= deadline:
             message = (
-                f"{misses} tries have not reached the replica that holds this transaction's work at {self.target}. Its "
-                f"process has ended, or the load balancer must hash the header {RUN_HEADER}, or two services have the "
-                "same name"
+                f"{misses} attempts failed to reach the replica that holds this transaction's work at {self.target}. "
+                f"Either that replica has stopped, the load balancer does not hash the {RUN_HEADER} header, or two "
+                "services have the same name"
             )
             raise UndeliverableError(lost_hold(message))
         if misses >= 32:
@@ -194,7 +194,7 @@ class Exchange:
 
     def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
         """Return the failure reported in the service's response, if any."""
-        source = f"{self.target} has answered with status {answer.status}"
+        source = f"{self.target} responded with status {answer.status}"
         if _refusal(answer):
             return Failure(RollbackOnlyError, f"{source}, and refused the transaction")
         if not receipts or receipts.value.split(" ")[0] != "failed":

@@ -27,7 +27,7 @@ from .remote_hold import RemoteHold, drop_holds
 
 _MAX_STEPS = 256
 _CHECK_INTERVAL = 1.0
-_ENDED = "the service has rolled back the earlier calls, after a timeout, a cancelled call or a lost connection"
+_ENDED = "the service rolled back the earlier calls, after a timeout, a cancelled call or a lost connection"
 
 Abandon = Callable[[Failure], Awaitable[None]]  # rolls back the branches of a request whose handler is still running
 
@@ -111,7 +111,9 @@ class Hold:
         """Roll back everything after the named step. If that is impossible, record a failure in ``state``."""
         names = [each.name for each in self._steps]
         if step not in names:
-            state.fail(lost_hold(_ENDED if self._ended else "a repeated call has replaced the work of this ticket"))
+            state.fail(
+                lost_hold(_ENDED if self._ended else "a repeated call replaced the work that this ticket refers to")
+            )
             return
 
         count = names.index(step) + 1

@@ -68,8 +68,8 @@ def lease_for_hold(
     size = database.pool_size()
     if size == 1:
         raise state.forbid(
-            "this service cannot hold, because its pool has only one connection, which ordinary requests need too: "
-            "raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
+            "this service cannot hold transactions open, because its pool has only one connection, which ordinary "
+            "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
         )
 
     limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
@@ -79,9 +79,7 @@ def lease_for_hold(
             database.wait(place, seconds)
         if not place.done():
             state.check()
-            message = (
-                f"the pool was at its limit of max holds ({limit}) for {seconds:.1f} s: raise its size or max_holds"
-            )
+            message = f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or max_holds"
             raise state.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
         taken = lease(max(0.001, deadline - time.monotonic()))
     except BaseException:

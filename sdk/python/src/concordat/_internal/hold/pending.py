@@ -30,5 +30,5 @@ async def run_callbacks(callbacks: Iterable[PendingCallback], committed: bool, i
         try:
             await callback.call()
         except Exception:
-            outcome = "has committed" if committed else "was rolled back"
-            logger.exception("transaction %s %s, but a callback has failed", id, outcome)
+            outcome = "committed" if committed else "was rolled back"
+            logger.exception("transaction %s %s, but a callback failed", id, outcome)

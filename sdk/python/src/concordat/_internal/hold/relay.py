@@ -54,7 +54,7 @@ def _private_directory() -> Path:
     status = directory.lstat()
     is_private = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
     if not is_private:  # another user could read the requests, and forge the responses
-        raise PermissionError(f"{directory} is open to other users: remove it, or set TMPDIR")
+        raise PermissionError(f"{directory} is accessible to other users: remove it, or set TMPDIR")
     return directory
 
 
@@ -91,7 +91,9 @@ class Relay:
                 os.utime(path, (expires, expires))  # other_worker_holds reads the expiry from the modification time
         except OSError as error:
             if not self._has_warned:
-                logger.warning("workers cannot pass on calls, so callers will need more tries: %s", error)
+                logger.warning(
+                    "workers cannot forward calls to each other, so calls to a hold need more attempts: %s", error
+                )
             self._has_warned = True
 
     def other_worker_holds(self, worker: Worker) -> bool:
@@ -170,4 +172,4 @@ def _serve(connection: socket.socket, worker: Worker) -> None:
         try:
             worker.serve(request, body, lambda value: connection.sendall(marshal.dumps(value)))
         except Exception:
-            logger.exception("a request from another worker has failed")
+            logger.exception("a request from another worker failed")

@@ -50,7 +50,7 @@ class RemoteHold:
             failure = error.failure
         except Exception as error:
             # Report only the exception's type, and do not chain it: ``requests`` puts the query string in its messages.
-            problem = f"{self._exchange.target} has not answered the request to prepare: {type(error).__name__}"
+            problem = f"{self._exchange.target} did not respond to the prepare request: {type(error).__name__}"
             failure = lost_hold(problem)
 
         if failure and state.remaining() > 0:  # otherwise the cause is the run's timeout
@@ -68,21 +68,20 @@ class RemoteHold:
         if outcome and receipts is not None and answer.status < 400:
             if header.serializable and not outcome.serializable:
                 problem = (
-                    f"the service {self._exchange.target} has prepared its work without confirming that it is "
-                    "serializable"
+                    f"the service {self._exchange.target} prepared its work without confirming that it is serializable"
                 )
                 return Failure(RollbackOnlyError, f"{problem}: upgrade its library")
             keep(receipts, outcome.tickets)
             return None
 
-        problem = f"{self._exchange.target} has answered the request to prepare with status {answer.status}"
+        problem = f"{self._exchange.target} answered the prepare request with status {answer.status}"
         if answer.status >= 500:
             return lost_hold(problem)
         advice = (
-            "a gateway, a router, or a CORS or authentication handler around the middleware has answered it. Let that "
-            "pass OPTIONS requests with the header Concordat-Transaction"
+            "a gateway, a router, or a CORS or authentication handler around the middleware responded instead. "
+            "Configure it to forward OPTIONS requests with the Concordat-Transaction header"
         )
-        return Failure(RollbackOnlyError, f"the request to prepare has not reached the library ({problem}): {advice}")
+        return Failure(RollbackOnlyError, f"the prepare request did not reach the library ({problem}): {advice}")
 
     async def drop(self, state: RunState, runtime: Runtime, deadline: float) -> set[str] | None:
         """Ask the service to roll back its hold.
@@ -110,7 +109,7 @@ async def drop_and_continue(state: RunState, holds: list[RemoteHold], runtime: R
     while holds and state.may_commit():
         reads = await holds.pop().drop(state, runtime, state.expires)
         if reads is None:  # a later write could lose an update unnoticed (L3)
-            state.fail(lost_hold("a service has not confirmed the rollback of a failed call"))
+            state.fail(lost_hold("a service did not confirm the rollback of a failed call"))
         else:
             state.protected_reads.update(reads)
 

@@ -96,7 +96,11 @@ class Scheduler:
 
             writer = None if is_current else self.savepoints.current
             if writer and (writer.aborted or not _can_run_beside(statement)):
-                problem = "one has failed and is still open" if writer.aborted else "one has written and is still open"
+                problem = (
+                    "one is still open after an error"
+                    if writer.aborted
+                    else "one is still open with uncommitted writes"
+                )
                 raise forbid_overlap(self._state, f"{problem}, and cannot end while the other waits")
 
             if "advisory-lock" in statement.traits:
@@ -163,7 +167,9 @@ class Scheduler:
 
                 writer.overdue = not self._await_end(writer)
                 if writer.overdue and not _can_run_beside(statement):
-                    problem = f"one has written and did not end within {self._state.connection_timeout:.1f} s"
+                    problem = (
+                        f"one had uncommitted writes and did not end within {self._state.connection_timeout:.1f} s"
+                    )
                     raise self._state.fail(Failure(ConflictError, describe_overlap(problem), None, LOCK_TIMEOUT))
         finally:
             self._sending.discard(transaction)
@@ -244,7 +250,7 @@ class Scheduler:
         write.
         """
         branch = self.branch
-        hidden_write = "one has written and is still open, and the other calls a function that writes"
+        hidden_write = "one is still open with uncommitted writes, and the other calls a function that writes"
         writer.read_beside = True
 
         counters = branch.write_counters()

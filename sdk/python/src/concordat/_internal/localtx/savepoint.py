@@ -61,7 +61,7 @@ class Savepoints:
             if savepoint.lost_settings:
                 forbid_overlap(
                     self._state,
-                    "one has run while the other had a SET LOCAL in a savepoint, which cannot be undone now",
+                    "one ran while the other had a SET LOCAL in a savepoint, which cannot be undone now",
                 )
             if self.has_savepoints(transaction):
                 self._undo(transaction, index + 1)
@@ -197,11 +197,11 @@ class Savepoints:
         if transaction.stale and self.has_written(transaction) and self._branch.prevents_lost_updates():
             raise forbid_overlap(
                 self._state,
-                "one has read, another has written since, and the first could now lose that update, which the "
-                "isolation level forbids",
+                "one read data, another then wrote, and the first could now lose that update, which the isolation "
+                "level forbids",
             )
         if transaction.read_only and not self._dialect.read_only and self.has_written(transaction):
-            raise self._state.forbid("a read-only local transaction has written: make it and its session read-write")
+            raise self._state.forbid("a read-only local transaction wrote data: make it and its session read-write")
 
         readers = [other for other in self.open if 0 < other.first_read < transaction.last_statement]
         if not all(reader.stale for reader in readers) and self.has_written(transaction):
@@ -234,7 +234,7 @@ class Savepoints:
         if transaction.read_beside:
             # Defer the failure, so that a request that fails anyway reports its own error.
             self._state.before_vote.append(
-                lambda: forbid_overlap(self._state, "one was rolled back after another could read its writes")
+                lambda: forbid_overlap(self._state, "one was rolled back after another may have read its writes")
             )
 
         self._branch.defer(f"ROLLBACK TO SAVEPOINT concordat_{depth}")

@@ -28,14 +28,12 @@ class Settings:
         """Fail the run if the transaction would inherit a setting from another transaction or checkout."""
         own = transaction.checkout
         if own.disturbed or any(other.changed_session for other in self._checkouts - {own}):
-            raise forbid_overlap(
-                self._state, "one has changed a setting of the session, which would also apply to the other"
-            )
+            raise forbid_overlap(self._state, "one changed a session setting, which would also apply to the other")
 
         if self._unknown_settings or any(other.unknown_settings for other in open_transactions - {transaction}):
             raise self._state.forbid(
-                "another local transaction has changed a setting whose name or scope is not clear from its text, so "
-                "it cannot be restored: give set_config a literal name and scope, and use one scope in each text"
+                "another local transaction changed a setting whose name or scope is not clear from the SQL text, so it "
+                "cannot be restored: give set_config a literal name and scope, and use one scope in each SQL string"
             )
 
     def before_change(self, transaction: LocalTransaction, statement: Statement) -> None:
@@ -47,7 +45,7 @@ class Settings:
             transaction.unknown_settings = True
         if UNKNOWN in session or transaction.unknown_settings:
             self._branch.unrestorable_session = (
-                "that call has changed a setting whose name or scope is not clear from its text: give set_config a "
+                "that call changed a setting whose name or scope is not clear from the SQL text: give set_config a "
                 "literal name and scope"
             )
 

@@ -83,8 +83,8 @@ class SharedReads:
             self._ask(branch)
         if self._written is Written.YES:
             raise branch.state.forbid(
-                "a read has written, as through a view, and that was undone when a later read failed in the savepoint "
-                "that they shared: run the read that writes in a local transaction of its own"
+                "a read had a side effect, such as a write through a view, which was undone when a later read failed "
+                "in the savepoint that they shared: run the read with the side effect in its own local transaction"
             )
 
     def _ask(self, branch: Branch) -> None:

@@ -22,8 +22,8 @@ LEFT_OPEN: Final = (
     "roll it back before the handler or the transaction function returns, and before a response begins to stream"
 )
 LOST_WRITES: Final = (
-    "a local transaction has written, and has ignored a later error, so it was rolled back instead of committed: let "
-    "that error end the transaction, or put a savepoint around the statement that may fail (a nested atomic block, or "
+    "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed: let that "
+    "error end the transaction, or put a savepoint around the statement that may fail (a nested atomic block, or "
     "begin_nested) and catch the error outside it"
 )
 
@@ -92,8 +92,8 @@ class LocalTransaction:
 
 def describe_overlap(problem: str) -> str:
     return (
-        f"local transactions of one request overlap: {problem}. They share one connection to "
-        "the database, so run them one after the other, or use one for both"
+        f"local transactions in the same request overlap: {problem}. They share one connection to the database, so run "
+        "them one after the other, or use one for both"
     )
 
 

@@ -116,8 +116,8 @@ class OutgoingCall:
         """
         if self._kept_writes:
             self._request.state.forbid(
-                f"a service has written and answered with a success, but the call then raised {kind.__name__}, perhaps "
-                "while it read the body. That write cannot be undone alone: repeat the whole transaction"
+                f"a service wrote data and responded with a success status, but the call then raised {kind.__name__}, "
+                "perhaps while reading the body. That write cannot be undone separately: repeat the whole transaction"
             )
 
     @staticmethod
@@ -241,15 +241,15 @@ class OutgoingCall:
 
         if self.holding and not exchange.repeatable:
             raise forbid(
-                f"the call to {exchange.target} cannot hold, because its adapter cannot send it again if it reaches "
-                "the wrong replica: pass the body as bytes, or remove the option hold"
+                f"the call to {exchange.target} cannot hold transactions open, because its adapter cannot send it "
+                "again if it reaches the wrong replica: pass the body as bytes, or remove the hold option"
             )
 
         # A third party could use the signed header to make our services lock rows or undo held work.
         if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
-                f"a redirect leads to another origin, {exchange.target}, which must not get the transaction's signed "
-                "header: call that URL directly, or in concordat.outside() if its work may commit alone"
+                f"a redirect leads to another origin, {exchange.target}, which must not receive the transaction's "
+                "signed header: call that URL directly, or in concordat.outside() if its work may commit independently"
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
@@ -281,7 +281,9 @@ class OutgoingCall:
             self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:
-                failure.message += ". Or follow no redirect after a write (requests: allow_redirects=False)"
+                failure.message += (
+                    ". Alternatively, do not follow redirects after a write (requests: allow_redirects=False)"
+                )
         return failure
 
     def _second_call_advice(self, second: LoggedCall, participant: str) -> str:
@@ -318,10 +320,10 @@ class OutgoingCall:
         if not outcome or receipts is None or (outcome.tickets and sent is None):
             return Failure(
                 MissingReceiptError,
-                "the response has no valid Concordat-Receipts, so its work may have been committed alone "
-                f"({exchange.target} has answered with status {answer.status}): add the middleware to that service, "
-                "let a cache in front of it pass requests with the header Concordat-Transaction, or make the call in "
-                "concordat.outside() if its work may commit alone",
+                "the response has no valid Concordat-Receipts header, so the service's work may have committed outside "
+                f"the transaction ({exchange.target} responded with status {answer.status}): add the middleware to "
+                "that service, bypass any cache for requests with the Concordat-Transaction header, or make the call "
+                "in concordat.outside() if its work may commit independently",
             )
 
         self._work.receipts += receipts
@@ -347,8 +349,8 @@ class OutgoingCall:
                 if request.header.serializable:
                     forbid_success(
                         request,
-                        "it has failed after a redirect, so the reads of its first request will not be validated. "
-                        "Raise an error, or do not follow the redirect",
+                        "it failed after a redirect, so the reads of its first request will not be validated. Raise an "
+                        "error, or do not follow the redirect",
                     )
             else:
                 request.keep(work.receipts, work.tickets)

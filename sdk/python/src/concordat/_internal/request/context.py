@@ -22,7 +22,7 @@ def current() -> Request | None:
 def require_request(what: str) -> Request:
     request = current()
     if request is None:
-        raise NoTransactionError(f"{what} works only in a transaction: ask concordat.in_transaction() first")
+        raise NoTransactionError(f"{what} works only in a transaction: check concordat.in_transaction() first")
     return request
 
 
@@ -53,7 +53,7 @@ def current_id() -> str | None:
     return request.id if request else None
 
 
-def set_rollback_only(reason: str = "the application has called set_rollback_only") -> None:
+def set_rollback_only(reason: str = "the application called set_rollback_only") -> None:
     """Force the whole transaction to roll back, whatever the handler or transaction function returns.
 
     Subsequent statements and calls fail, and the caller receives a RollbackOnlyError that contains ``reason``.
@@ -98,7 +98,7 @@ def independent() -> None:
             raise request.state.forbid(INDEPENDENT_REFUSAL)
         if request.state.has_begun_branch and not request.state.independent:
             raise Error(
-                "the request has used a database already: call concordat.independent() before the first statement",
+                "the request has already used a database: call concordat.independent() before the first statement",
                 request.id,
             )
         request.state.independent = True

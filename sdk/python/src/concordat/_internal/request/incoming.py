@@ -104,7 +104,7 @@ class IncomingRequest:
 
     def cancel(self) -> None:
         """Start rolling back to release locks, because the caller has disconnected. You must still call ``end``."""
-        failure = Failure(RollbackOnlyError, "the caller has closed the connection")
+        failure = Failure(RollbackOnlyError, "the caller closed the connection")
         self._request.runtime.spawn(self._request.abandon(failure))
 
     def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
@@ -134,9 +134,9 @@ class IncomingRequest:
             with self._span.current():
                 if succeeded and self._exception and not await request.end_and_ask_if_read_only():
                     request.state.forbid(
-                        "the handler has failed after a write or a callback: it has raised "
-                        f"{type(self._exception).__name__}, but an exception handler has answered with status "
-                        f"{status}: answer with 400 or more, or catch the exception in the handler if it is harmless"
+                        f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
+                        f"but an exception handler responded with status {status}: respond with a status of 400 or "
+                        "more, or catch the exception in the handler if it is harmless"
                     )
                 watched = self._check_success(status) if succeeded else None
 
@@ -163,7 +163,7 @@ class IncomingRequest:
         outcome = replace(outcome, service=self._holder.service_name, leaf=is_leaf)
         self.receipts = self._signature.sign_response(str(outcome))
         if not failure:
-            return text_reply(500, "the handler has failed", self.receipts) if status is None else None
+            return text_reply(500, "the handler failed", self.receipts) if status is None else None
 
         if failure.kind is not ConflictError:
             logger.warning("transaction %s cannot commit: %s", request.id, failure.message)
@@ -231,15 +231,16 @@ class IncomingRequest:
                 self._warn(NO_WORK, self.pattern, request.id)
             else:
                 request.state.forbid(
-                    "this service has wrapped no database and no HTTP client, so the handler's work may have committed "
-                    "already: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or concordat.requests.wrap"
+                    "this service has not wrapped any database or HTTP client, so the handler's work may have "
+                    "committed outside the transaction: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or "
+                    "concordat.requests.wrap"
                 )
 
         if request.header.no_redirect and status in REDIRECTS:
             request.state.forbid(
-                "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing "
-                "its receipts: call the final URL, or turn off redirects in that client and add the adapter that "
-                "docs/guides/java.md#redirects shows"
+                "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its "
+                "receipts: call the final URL, or turn off redirects in that client and add the adapter described in "
+                "docs/guides/java.md#redirects"
             )
 
         if not request.callbacks():
@@ -250,8 +251,8 @@ class IncomingRequest:
             return None
         if not used:
             request.state.forbid(
-                "a service learns the outcome from its database, and this request used none: use one, or move the "
-                "callback or the background task to the caller"
+                "a service learns the outcome from its database, but this request did not use a database: run a "
+                "statement, or move the callback or the background task to the caller"
             )
             return None
 
@@ -312,11 +313,11 @@ class RequestFromTest(IncomingRequest):
         has_failed = status is None or status >= 400 or self._exception is not None
         if has_failed and self._count_changes() > self._changes_before:
             problem = (
-                "a request failed after a write or a callback, and test mode cannot undo one request alone: "
-                "let the transaction function fail too, or run this test against 'concordat dev'"
+                "a request failed after a write or a callback, and test mode cannot roll back a single request: let "
+                "the transaction function fail too, or run this test against 'concordat dev'"
             )
             state.before_vote.append(lambda: state.forbid(problem))
-        return text_reply(500, "the handler has failed") if status is None else None
+        return text_reply(500, "the handler failed") if status is None else None
 
     async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
         return self.end(status, headers)

@@ -161,13 +161,13 @@ class Request:
         # hold may be rolled back, so that the next call to B begins a new transaction.
         if self.header.tickets is not None:
             advice = (
-                "a failed call may have ended the hold of a service behind it, so run the whole transaction again "
+                "a failed call may have ended the hold of a downstream service, so run the whole transaction again "
                 f"instead of continuing after that call. Otherwise, {advice}"
             )
 
         message = (
-            f"second call to participant {min(participants)}: one call has read there and another has written, so the "
-            f"isolation level cannot prevent a lost update: {advice}"
+            f"second call to participant {min(participants)}: one call read from that database and another wrote to "
+            f"it, so the isolation level cannot prevent a lost update: {advice}"
         )
         failure = Failure(SecondCallError, message, participant=min(participants))
         self.state.fail(failure)
@@ -319,8 +319,8 @@ class Request:
         unprepared = [name for name, ticket in (self.tickets or {}).items() if ticket != DONE]
         if self.is_caller and unprepared:
             self.state.forbid(
-                f"the service {unprepared[0]} has not prepared the work that it holds: every service on the way must "
-                "use a library that can hold, and have a name of its own"
+                f"the service {unprepared[0]} did not prepare the work that it holds: every service in the call chain "
+                "must use a library that supports holds, and have a unique name"
             )
 
     async def _conclude(self, succeeded: bool) -> bool:
@@ -350,8 +350,8 @@ class Request:
         if any(scope.rolled_back for scope in list(self._scopes_with_branches)):
             self.state.forbid(
                 "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be undone "
-                "alone: let the whole request fail, or make the call while no local transaction that may roll back is "
-                "open"
+                "separately: let the whole request fail, or make the call while no local transaction that may roll "
+                "back is open"
             )
         if len(self.all_receipts()) > MAX_RECEIPTS:
             self.state.forbid(f"the request has more than {MAX_RECEIPTS} branches: merge some calls")

@@ -25,8 +25,8 @@ PAYLOAD_REFUSAL: Final = (
 )
 INDEPENDENT_REFUSAL: Final = (
     "a serializable transaction cannot have independent work, because two branches in one database could not be "
-    "ordered: remove the declaration (the route's option independent, or concordat.independent()), and let one service "
-    "do all the work in that database, with the option hold if it takes several calls"
+    "ordered: remove the declaration (the route's independent option, or concordat.independent()), and let one service "
+    "do all the work in that database, with the hold option if it takes several calls"
 )
 NESTED_REFUSAL: Final = (
     "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it "
@@ -66,18 +66,18 @@ def check_confirmation(request: Request, target: str, status: int, outcome: Rece
 
     if not outcome:
         advice = (
-            "A gateway, a router or a service without the library has answered. Raise an error; after a redirect, call "
-            "the final URL; or make the call in concordat.outside() if its work may commit alone"
+            "A gateway, a router or a service without the library sent the response. Raise an error; after a redirect, "
+            "call the final URL; or make the call in concordat.outside() if its work may commit independently"
         )
     elif request.header.tickets is None:
         advice = (
-            "Raise an error, or set the option hold on the caller's transaction (hold=True), with which a service "
-            "keeps the reads of a failed call"
+            "Raise an error, or set the hold option on the caller's transaction (hold=True), which lets a service keep "
+            "the reads of a failed call"
         )
     else:
         advice = (
-            "Raise an error. A service cannot keep the reads of a failed call if it has max holds 0, "
-            "if the call is a call-back, or if its own calls have written"
+            "Raise an error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the "
+            "call loops back to a waiting service, or if its own calls have written data"
         )
 
     problem = f"the response does not confirm that the service's reads will be validated ({target}: {status})"
@@ -90,7 +90,7 @@ def forbid_success(request: Request, problem: str) -> None:
     The failure is deferred, so that a request that fails anyway reports its own error.
     """
     request.has_unvalidated_reads = True
-    message = f"a serializable transaction cannot go on after this call: {problem}"
+    message = f"a serializable transaction cannot continue after this call: {problem}"
     request.state.before_vote.append(lambda: request.state.forbid(message))
 
 

@@ -55,14 +55,14 @@ def _outer_request() -> IncomingRequest | None:
 
 
 def _installed_twice(outer: IncomingRequest) -> Reply:
-    problem = "the Concordat middleware is installed twice: remove the inner one, and name its routes in the outer one"
+    problem = "the Concordat middleware is installed twice: remove the inner one, and list its routes in the outer one"
     return text_reply(500, str(outer._request.state.forbid(problem)))
 
 
 def _takes_no_part(method: str, path: str) -> str:
     return (
-        f"{method} {normalize(path)} takes no part in transactions: name it in the option routes with "
-        "incoming='accept', or call it as outside work if it may commit alone"
+        f"{method} {normalize(path)} does not accept transactions: list it in the routes option with "
+        "incoming='accept', or call it as outside work if it may commit independently"
     )
 
 
@@ -96,13 +96,14 @@ class Service:
 
         self._name = options.get("service_name")
         if self._name is not None and not re.fullmatch(SERVICE_NAME, self._name):
-            raise ValueError(f"service_name must be 1 to 64 of [A-Za-z0-9._-], not {self._name!r}")
+            raise ValueError(f"service_name must be 1 to 64 characters from [A-Za-z0-9._-], not {self._name!r}")
         self._max_holds, self._threads = options.get("max_holds"), options.get("threads")
         if options.get("max_holds", 0) < 0 or options.get("threads", 1) < 1:
             raise ValueError("max_holds must be at least 0, and threads at least 1")
         if self._max_holds and self._threads == 1:
             raise ValueError(
-                "this service cannot hold, because it has a single thread: raise threads, or remove max_holds"
+                "this service cannot hold transactions open, because it has a single thread: raise threads, or remove "
+                "max_holds"
             )
 
         self._ordinal = next(_ordinals)
@@ -119,7 +120,9 @@ class Service:
 
             entry = RouteEntry(self._default.options | route)
             if not entry.incoming:
-                raise ValueError(f"the route {pattern!r} would take no part: give it incoming='accept', or remove it")
+                raise ValueError(
+                    f"the route {pattern!r} would not accept transactions: give it incoming='accept', or remove it"
+                )
             self._routes.append((match[1], normalize(match[2]), entry))
 
     def check_key(self) -> None:
@@ -131,9 +134,8 @@ class Service:
         takes_part = any(route.incoming in ("accept", "require") for route in routes)
         if takes_part and not self._keys and not testmode.active:
             raise ValueError(
-                "this service has no signing key, but a route takes part in transactions: set "
-                f"{KEYS_VARIABLE} or the option signing_keys. In a test, turn on concordat.testing before the "
-                "application starts"
+                f"this service has no signing key, but a route takes part in transactions: set {KEYS_VARIABLE} or the "
+                "signing_keys option. In a test, turn on concordat.testing before the application starts"
             )
 
     def check_holding(self, default_name: str, obstacle: str = "") -> None:
@@ -144,10 +146,11 @@ class Service:
             obstacle: Why the framework's configuration prevents holds, as in ``Arrival.obstacle``.
         """
         if self._max_holds and obstacle:
-            raise ValueError(f"this service cannot hold, because {obstacle}; or remove max_holds")
+            raise ValueError(f"this service cannot hold transactions open, because {obstacle}; or remove max_holds")
         if self._max_holds and not (self._name or default_name):
             raise ValueError(
-                "this service cannot hold, because it has no name: set the option service_name, or remove max_holds"
+                "this service cannot hold transactions open, because it has no name: set the service_name option, or "
+                "remove max_holds"
             )
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
@@ -201,7 +204,7 @@ class Service:
             return _join_test(run, route, method, path)
 
         if route.incoming == "require" and not testmode.active:
-            return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
+            return text_reply(400, f"this route requires a transaction, and the {TRANSACTION_HEADER} header is missing")
         return None
 
     async def _begin(
@@ -287,14 +290,14 @@ class _Admission:
                 return await self._without_hold("")
             if self.service._max_holds == 0:
                 return await self._without_hold(
-                    "this service has max holds 0: raise its option max_holds. If another service or the caller uses "
-                    f"the same database, that does not help: {INDEPENDENT_CALLS}"
+                    "this service has max holds set to 0: raise its max_holds option. If another service or the caller "
+                    f"uses the same database, that does not help: {INDEPENDENT_CALLS}"
                 )
             # A call cycle: this service called another, which is now calling back. The first request still occupies the
             # hold, so waiting for the hold would deadlock.
             if ticket == BUSY:
                 return await self._without_hold(
-                    f"this is a call-back to {name}, which is waiting for it and cannot share its transaction. Pass "
+                    f"this call loops back to {name}, which is waiting for it and cannot share its transaction. Pass "
                     f"the data with the call, or call after the response. Otherwise: {INDEPENDENT_CALLS}"
                 )
             if not ticket:
@@ -335,7 +338,7 @@ class _Admission:
     async def _begin_hold(self) -> IncomingRequest | Reply:
         if obstacle := self._obstacle():
             request = self._new_request(holding=False)
-            request.state.forbid(f"this service cannot hold, because {obstacle}")
+            request.state.forbid(f"this service cannot hold transactions open, because {obstacle}")
             return await self._answer(request)
 
         # Reserve a thread for forwarding. If every worker used all its threads for new holds, none could forward calls
@@ -353,16 +356,16 @@ class _Admission:
 
     def _obstacle(self) -> str:
         if not self.holder.service_name:
-            return "it has no name: give the middleware the option service_name"
+            return "it has no name: give the middleware the service_name option"
         if 1 in (self._threads, self.arrival.threads):
             return (
                 "it has a single thread, which a request could block by waiting for a held row: start gunicorn or "
-                "waitress with --threads 4 or more, and give the middleware that number as the option threads"
+                "waitress with --threads 4 or more, and give the middleware that number as the threads option"
             )
         if not (self.service._threads or self.arrival.threads):
             return (
-                "it must reserve threads, and does not know their number: give the middleware the option threads, "
-                "with the value of the server's --threads"
+                "it must reserve threads, but does not know how many the server has: give the middleware the threads "
+                "option, with the value of the server's --threads"
             )
         if len(self.header.tickets or ()) >= MAX_TICKETS:
             return f"more than {MAX_TICKETS} services would hold work for this transaction: split it"
@@ -371,7 +374,7 @@ class _Admission:
     async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
         request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
         if not hold:  # a new branch would not see the work of the earlier calls
-            request.state.fail(lost_hold("the service has rolled back the earlier calls of this transaction"))
+            request.state.fail(lost_hold("the service rolled back the earlier calls of this transaction"))
             return await self._answer(request)
 
         try:
@@ -395,7 +398,7 @@ class _Admission:
             await request.close(commit=False)
             self.holder.report_rollback(request.state, request.take_callbacks())
         else:
-            request.state.fail(lost_hold("it has ended already, so its protected reads are unknown"))
+            request.state.fail(lost_hold("the hold has already ended, so its protected reads are unknown"))
         await request.vote(succeeded=False)
 
         if failure := request.state.failure:
@@ -433,12 +436,14 @@ class _Admission:
         finally:
             budget.release(self.signature)
 
-        failure = lost_hold("the worker process that held the transaction has ended, or has not finished its response")
+        failure = lost_hold("the worker process that held the transaction exited, or did not finish its response")
         return reply or text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
 
     async def _busy(self) -> Reply:
         await self._read_body()
-        problem = "this replica is stopping, or keeps its last thread for held transactions: send the request again"
+        problem = (
+            "this replica is stopping, or is reserving its last thread for held transactions: send the request again"
+        )
         return text_reply(429, problem, self.signature.sign_response("busy"))
 
     async def _read_body(self) -> bytes:

@@ -7,14 +7,14 @@ from typing import Final
 from ..log import logger
 
 MANY_SUBTRANSACTIONS: Final = (
-    "%s has written in 64 or more local transactions or single statements in transaction %s. In PostgreSQL these are "
-    "subtransactions, and so many slow down the snapshots of other sessions, above all on standbys: put one local "
-    "transaction around the loop, or send a batch. This is logged once for each route or name of a transaction"
+    "%s wrote data in 64 or more local transactions or single statements in transaction %s. In PostgreSQL these are "
+    "subtransactions, and having this many slows down the snapshots of other sessions, especially on standbys: put one "
+    "local transaction around the loop, or send a batch. This is logged once for each route or transaction name"
 )
 NO_WORK: Final = (
-    "%s has succeeded in transaction %s without a wrapped database or a call. If it has written, that has committed "
-    "outside the transaction: wrap the database, and pass the context on to other threads. This is logged once for "
-    "each route"
+    "%s succeeded in transaction %s without using a wrapped database or calling a service. Anything that it wrote was "
+    "committed outside the transaction: wrap the database, and pass the context on to other threads. This is logged "
+    "once for each route"
 )
 
 

@@ -105,7 +105,7 @@ def _advice_for_pair(first: ReceiptsHeader, second: ReceiptsHeader) -> str:
     """
     if first.leaf and second.leaf and first.service != second.service:
         return (
-            f"the services {first.service} and {second.service} use the same database, and a hold cannot join them: "
-            f"{INDEPENDENT_CALLS}"
+            f"the services {first.service} and {second.service} use the same database, and they cannot share a "
+            f"database transaction, even with a hold: {INDEPENDENT_CALLS}"
         )
     return ONLY_HOLD

@@ -6,7 +6,7 @@ from __future__ import annotations
 JOB_ADVICE = (
     "For a background job, use concordat.after_commit or a job queue in the database, because the request's rows are "
     "not visible before the commit; only the queue survives a crash (see docs/guides/job-queues.md). Use "
-    "concordat.outside() only for work that needs none of those rows and may commit alone"
+    "concordat.outside() only for work that needs none of those rows and may commit independently"
 )
 
 

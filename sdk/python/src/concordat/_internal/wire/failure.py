@@ -21,30 +21,30 @@ LOCK_TIMEOUT: Final = "lock-timeout"
 INDEPENDENT_CALLS: Final = (
     "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, "
     "and can lose updates; only if they share no rows and the transaction is not serializable, declare both "
-    "independent, with the route's option independent (independent=True; in a caller, call concordat.independent() "
+    "independent, with the route's independent option (independent=True; in a caller, call concordat.independent() "
     "first)"
 )
 SAME_DATABASE: Final = (
-    "two services, or a service and the caller, use the same database, and a hold cannot join them: "
-    f"{INDEPENDENT_CALLS}"
+    "two services, or a service and the caller, use the same database, and they cannot share a database transaction, "
+    f"even with a hold: {INDEPENDENT_CALLS}"
 )
 # Unless it was asked to hold, a service cannot tell which service received the first call.
 HOLD_OR_INDEPENDENT: Final = (
-    "if both calls go to one service, set the option hold on the caller's transaction (hold=True); every service on "
-    "the way must allow holds. If two services, or a service and the caller, use the same database, a hold does not "
-    f"help: {INDEPENDENT_CALLS}"
+    "if both calls go to one service, set the hold option on the caller's transaction (hold=True); every service in "
+    "the call chain must allow holds. If two services, or a service and the caller, use the same database, a hold does "
+    f"not help: {INDEPENDENT_CALLS}"
 )
 ONLY_HOLD: Final = (
-    "set the option hold on the caller's transaction (hold=True), so that a service runs all its calls in one database "
-    "transaction; every service on the way must allow holds"
+    "set the hold option on the caller's transaction (hold=True), so that a service runs all its calls in one database "
+    "transaction; every service in the call chain must allow holds"
 )
 REPEATED: Final = (
-    "a client or proxy has repeated a call that was already being served: give that call a longer timeout, or turn off "
-    "its retries"
+    "a client or proxy repeated a call that was already being served: give that call a longer timeout, or turn off its "
+    "retries"
 )
 REPEATED_OR_SHARED: Final = (
-    "if only this service uses that database, a client or proxy has repeated a call: give it a longer timeout. If "
-    f"another service or the caller uses the same database: {INDEPENDENT_CALLS}"
+    "if only this service uses that database, a client or proxy repeated a call: give it a longer timeout. If another "
+    f"service or the caller uses the same database: {INDEPENDENT_CALLS}"
 )
 TWO_ENGINES = (
     "if this request reaches the database through two engines or aliases, such as a sync and an async one, use only one"
@@ -105,8 +105,8 @@ class Failure:
             return self
         return Failure(
             ConflictError,
-            "an earlier conflict has failed this run: let this error propagate, so that the caller can retry the whole "
-            "transaction",
+            "this run already failed because of an earlier conflict: let this error propagate, so that the caller can "
+            "retry the whole transaction",
         )
 
     def error(self, id: str) -> Error:
@@ -119,5 +119,5 @@ class Failure:
 def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
     """Return the retryable failure for a service that no longer has the open transaction from earlier calls."""
     return Failure(
-        ConflictError, f"a service has lost its hold on the transaction's earlier calls: {message}", cause, "lost-hold"
+        ConflictError, f"a service lost its hold on the transaction's earlier calls: {message}", cause, "lost-hold"
     )

@@ -37,7 +37,7 @@ _PARAMETERS = {
 def load_keys(keys: Sequence[str] | None) -> list[str]:
     """Validate and return the ``signing_keys`` option. If it is None, read the keys from the environment."""
     if isinstance(keys, str):
-        raise TypeError("signing_keys is a list of keys, not a string")
+        raise TypeError("signing_keys must be a list of keys, not a string")
     if keys is None:
         variable = os.environ.get(KEYS_VARIABLE, "").strip()
         keys = [key.strip() for key in variable.split(",")] if variable else []
@@ -123,7 +123,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
 
     parts = _split(value)
     if not parts:
-        raise ValueError(f"the header {TRANSACTION_HEADER} is malformed or unsigned: {advice}")
+        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed or unsigned: {advice}")
     signed, digest = parts
 
     # Repeated headers arrive joined by commas, so they fail the signature check.
@@ -131,23 +131,23 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     key = next((key for key in keys if hmac.compare_digest(_sign(key, *message), digest)), None)
     if key is None:
         raise ValueError(
-            f"the header {TRANSACTION_HEADER} has no valid signature: send it once and unchanged, let no gateway or "
-            f"redirect change the method, and {advice}. If a gateway has copied it to a subrequest, "
-            "give this route the option incoming='ignore'; its writes then commit alone"
+            f"the {TRANSACTION_HEADER} header has no valid signature: send it once and unchanged, make sure that no "
+            f"gateway or redirect changes the method, and {advice}. If a gateway copied it to a subrequest, give this "
+            "route the option incoming='ignore'; its writes then commit independently"
         )
 
     header = _parse(signed)
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
         raise ValueError(
-            f"the header {TRANSACTION_HEADER} has expired or is not valid yet: "
-            f"the clocks of the caller and this service must agree within {CLOCK_SKEW:g} s"
+            f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "
+            f"service must agree within {CLOCK_SKEW:g} s"
         )
     return header, Signature(key, digest)
 
 
 def _parse(signed: str) -> TransactionHeader:
     malformed = ValueError(
-        f"the header {TRANSACTION_HEADER} is malformed: send "
+        f"the {TRANSACTION_HEADER} header is malformed: send "
         "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms"
     )
     name, *parameters = signed.split(";")
@@ -169,9 +169,9 @@ def _parse(signed: str) -> TransactionHeader:
 
     tickets = parse_tickets(values["hold"]) if "hold" in values else None
     if "hold" in values and (tickets is None or len(tickets) > MAX_TICKETS):
-        raise ValueError(f"the header {TRANSACTION_HEADER} is malformed: pass its tickets on unchanged")
+        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed: pass its tickets on unchanged")
     if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):
-        raise ValueError(f"the header {TRANSACTION_HEADER} is malformed: send end=prepare or end=drop, with tickets")
+        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed: send end=prepare or end=drop, with tickets")
     return TransactionHeader(
         names[1],
         names[2],

@@ -86,8 +86,8 @@ def check_databases() -> None:
 def _refusal(alias: str) -> str:
     return (
         f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those. In a "
-        "test, call concordat.testing.start() in the settings. If all its writes may commit alone, keep it out with "
-        '"CONCORDAT": {"OUTSIDE": True} in DATABASES'
+        "test, call concordat.testing.start() in the settings. If all its writes may commit independently, keep it out "
+        'with "CONCORDAT": {"OUTSIDE": True} in DATABASES'
     )
 
 
@@ -395,15 +395,15 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
         wrapper._session_changes.note(sql, params, wrapper)
     elif not hasattr(details["cursor"], "concordat_joined"):
         raise request.state.forbid(
-            f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit apart from it: "
-            "open a cursor inside the transaction, or both open and use it in concordat.outside() if its work may "
-            "commit alone"
+            f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit outside it: open a "
+            "cursor inside the transaction, or both open and use it in concordat.outside() if its work may commit "
+            "independently"
         )
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
         raise request.state.forbid(
             "atomic(durable=True) promises a commit at its end, but the transaction commits later: remove durable and "
-            "make what relies on the commit a job, as docs/guides/job-queues.md shows. If it may be lost, move it to "
-            "on_commit; if the block may commit alone, run it in concordat.outside()"
+            "move the work that relies on the commit into a job, as described in docs/guides/job-queues.md. If it may "
+            "be lost, move it to on_commit; if the block may commit independently, run it in concordat.outside()"
         )
     return execute(sql, params, many, details)
 
@@ -483,10 +483,10 @@ class _Alias(Database):
     def explain_twin(self, other: Database) -> str:
         assert isinstance(other, _Alias)
         return (
-            f"the aliases {other._alias!r} and {self._alias!r} name one database, where they cannot share a "
+            f"the aliases {other._alias!r} and {self._alias!r} refer to the same database, where they cannot share a "
             "transaction. Use only one alias while concordat.in_transaction() is true. As a last resort, give a "
             'replica "CONCORDAT": {"OUTSIDE": True} in DATABASES: it then misses the writes of the transaction, its '
-            "own writes commit alone, and a serializable transaction does not validate its reads"
+            "own writes commit independently, and a serializable transaction does not validate its reads"
         )
 
     def pool_size(self) -> int | None:

@@ -205,7 +205,7 @@ def _check_rest_framework() -> None:
     if importlib.util.find_spec("rest_framework"):
         version = importlib.import_module("rest_framework").VERSION
         if not version.startswith("3."):
-            raise ImproperlyConfigured(f"concordat needs Django REST framework 3.x, and finds {version}")
+            raise ImproperlyConfigured(f"concordat needs Django REST framework 3.x, but found {version}")
 
 
 @functools.cache

@@ -66,8 +66,8 @@ class FirstSession:
 
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
             raise request.state.forbid(
-                f"this call expects another session of {wrapper.alias!r} than the transaction's first call has opened, "
-                "perhaps with another tenant: use one alias for each tenant, or one transaction for each"
+                f"this call expects a different session of {wrapper.alias!r} from the one that the transaction's first "
+                "call opened, perhaps with another tenant: use one alias for each tenant, or one transaction for each"
             )
 
         for name, value in values.items():

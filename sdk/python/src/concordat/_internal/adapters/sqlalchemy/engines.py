@@ -85,7 +85,7 @@ def wrap(
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
-        raise ValueError("the engine or its pool is wrapped already")
+        raise ValueError("the engine or its pool is already wrapped")
     if sync.driver not in _DRIVERS and not testmode.active:
         raise ValueError(_refusal(sync))
     _check_private_parts(sync)
@@ -110,7 +110,7 @@ def _refusal(engine: Engine) -> str:
     return (
         f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
         f"{', '.join(_DRIVERS)}. In a test, turn on concordat.testing before the engine is wrapped. If all its writes "
-        "may commit alone, do not wrap this engine, and use it in concordat.outside()"
+        "may commit independently, do not wrap this engine, and use it in concordat.outside()"
     )
 
 
@@ -138,8 +138,8 @@ class _Engine(Database):
         return (
             f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. Use "
             "only one engine while concordat.in_transaction() is true. As a last resort, use a replica in "
-            "concordat.outside(): it then misses the writes of the transaction, its own writes commit alone, and a "
-            "serializable transaction does not validate its reads"
+            "concordat.outside(): it then misses the writes of the transaction, its own writes commit independently, "
+            "and a serializable transaction does not validate its reads"
         )
 
     @property
@@ -181,8 +181,8 @@ class _Engine(Database):
         self._destination = self._destination or destination
         if destination != self._destination:
             raise Error(
-                "the engine's creator or do_connect listener has chosen another database, user or schema, but a "
-                "request has one connection for each engine: use one engine for each"
+                "the engine's creator or do_connect listener chose a different database, user or schema, but a request "
+                "has one connection for each engine: use one engine for each"
             )
 
 
@@ -300,7 +300,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
         if _configures_new_connections(pool):
             branch.unrestorable_session = (
                 "the listeners of its NullPool expect a new connection for each use: set the tenant with SET LOCAL in "
-                "the session's event after_begin, or use a QueuePool with a checkin listener that resets it"
+                "the session's after_begin event, or use a QueuePool with a checkin listener that resets it"
             )
         return
 
@@ -323,7 +323,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             (state.variables.copy() if begins_call else copy_context()).run(check_in)
             pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
-        raise request.state.forbid(f"a listener of the pool has failed on the held session: {error}") from error
+        raise request.state.forbid(f"a pool listener failed on the held session: {error}") from error
 
     if not restores_settings:  # the listeners will undo their own changes, as they do between any two requests
         branch.unrestorable_session, states[record] = unrestorable, _ListenerState.of(connection)
@@ -422,8 +422,8 @@ class PooledConnection(Connection):
 
     def detach(self) -> None:
         raise Error(
-            "a connection that takes part in a run cannot be detached: if its work may commit alone, open it in "
-            "concordat.outside()"
+            "a connection that takes part in a run cannot be detached: if its work may commit independently, open it "
+            "in concordat.outside()"
         )
 
 

@@ -23,7 +23,10 @@ from sqlalchemy.orm.attributes import set_committed_value
 from ...request.request import Request
 
 _BUILT_IN = {*vars(Session()), *dir(Session)} - {"info"}
-_REMEDY = "let them give their effects to concordat.after_commit, and pass delay_commit_listeners=False to wrap"
+_REMEDY = (
+    "make the listeners defer their side effects with concordat.after_commit, and pass delay_commit_listeners=False to "
+    "wrap"
+)
 
 
 def _snapshot(value: Any, depth: int = 3) -> Any:

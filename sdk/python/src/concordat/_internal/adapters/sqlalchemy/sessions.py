@@ -191,8 +191,8 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
         # SQLAlchemy believes that this object is saved, although its write was rolled back. A retry would skip it.
         if state.has_identity and state in _undone:
             raise request.state.forbid(
-                f"a run that has failed has written this {state.class_.__name__}, so SQLAlchemy would not write it "
-                "again: create or load it inside the transaction function"
+                f"a failed run already wrote this {state.class_.__name__}, so SQLAlchemy would not write it again: "
+                "create or load it inside the transaction function"
             )
 
 
@@ -212,6 +212,6 @@ def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
     else:
         advice = _OLDER
     raise request.state.forbid(
-        f"this connection would commit apart from the run: {advice}; or do the work in concordat.outside() if it may "
-        "commit alone"
+        f"this connection would commit outside the run: {advice}; or do the work in concordat.outside() if it may "
+        "commit independently"
     )

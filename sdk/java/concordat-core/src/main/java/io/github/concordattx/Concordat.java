@@ -118,7 +118,9 @@ public final class Concordat {
         Request request = Context.currentRequest();
         if (request == null) {
             throw new ConcordatException.NoTransaction(
-                    null, "there is no transaction to roll back; ask Concordat.inTransaction() before setRollbackOnly");
+                    null,
+                    "there is no transaction to roll back; check Concordat.inTransaction() before"
+                            + " setRollbackOnly");
         }
         request.run.setRollbackOnly("marked as rollback-only: " + reason);
     }
@@ -332,7 +334,8 @@ public final class Concordat {
         public Concordat build() {
             if (token != null
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
-                throw new IllegalArgumentException("a token must not be sent over http://; use https://, or no token");
+                throw new IllegalArgumentException(
+                        "a token must not be sent over http://; use https://, or remove the token");
             }
             return new Concordat(new ClusterCoordinator(
                     new ClusterClient(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));

@@ -47,16 +47,16 @@ public final class ConcordatDataSource implements DataSource {
     private static DataSource checkSupported(DataSource pool) {
         if (KnownPools.belongsToJta(pool)) {
             throw new IllegalArgumentException(pool.getClass().getName() + " belongs to JTA, whose transactions cannot"
-                    + " take part in Concordat's. Replace it by an ordinary pool, such as HikariCP, as"
-                    + " docs/guides/from-jta.md shows. Quarkus is not supported, because its Hibernate would bypass"
-                    + " that pool and commit alone");
+                    + " take part in Concordat's. Replace it with an ordinary pool, such as HikariCP, as described in"
+                    + " docs/guides/from-jta.md. Quarkus is not supported, because its Hibernate would bypass that pool"
+                    + " and commit independently");
         }
 
         KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
             throw new IllegalArgumentException("the URL of this pool starts with " + driver + ", but only PostgreSQL,"
                     + " MariaDB and MySQL can take part in transactions. A test can use @ConcordatTestMode in Spring,"
-                    + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements of this pool may commit alone,"
-                    + " do not wrap it; in Spring, set concordat.data-sources.BEAN.enabled=false");
+                    + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements of this pool may commit"
+                    + " independently, do not wrap it; in Spring, set concordat.data-sources.BEAN.enabled=false");
         });
         return pool;
     }
@@ -74,7 +74,8 @@ public final class ConcordatDataSource implements DataSource {
      */
     public ConcordatDataSource withParticipant(String name) {
         if (name != null && !Receipt.isParticipant(name)) {
-            throw new IllegalArgumentException("participant must be 1 to 64 of [a-z0-9-], not \"" + name + "\"");
+            throw new IllegalArgumentException(
+                    "participant must be 1 to 64 characters from [a-z0-9-], not \"" + name + "\"");
         }
         return new ConcordatDataSource(pool.withParticipant(name), strict);
     }
@@ -108,8 +109,9 @@ public final class ConcordatDataSource implements DataSource {
     @Override
     public Connection getConnection(String username, String password) throws SQLException {
         if (!Context.isOutside() && (strict || Context.current() != null)) {
-            throw new SQLFeatureNotSupportedException("a connection with its own credentials would commit alone;"
-                    + " give that user a pool, or use Concordat.outside if its work may commit alone");
+            throw new SQLFeatureNotSupportedException("a connection with its own credentials would commit outside the"
+                    + " transaction; give that user a pool, or use Concordat.outside if its work may commit"
+                    + " independently");
         }
         return pool.dataSource.getConnection(username, password);
     }

@@ -103,7 +103,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     /** A transaction with the id passed to {@link Transaction#id} has already committed. This call changed nothing. */
     public static final class AlreadyCommitted extends ConcordatException {
         public AlreadyCommitted(String id) {
-            super(id, "another call has committed this id", null);
+            super(id, "another call has already committed this transaction id", null);
         }
     }
 

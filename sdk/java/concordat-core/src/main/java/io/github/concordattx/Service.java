@@ -24,8 +24,8 @@ public final class Service {
             throw new IllegalStateException(
                     "this service has no signing key, so it would refuse every transaction. Set "
                             + Keys.VARIABLE
-                            + " (in Spring also concordat.signing-keys) as in its callers. A test can use"
-                            + " @ConcordatTestMode in Spring, and otherwise Service.Builder.testMode(true)");
+                            + " (in Spring also concordat.signing-keys) to the value that its callers use. A test can"
+                            + " use @ConcordatTestMode in Spring, and otherwise Service.Builder.testMode(true)");
         }
 
         Holder holder = new Holder(builder.name, builder.maxHolds, builder.threads);
@@ -168,7 +168,7 @@ public final class Service {
         public Builder name(String value) {
             if (value != null && !value.matches(Ticket.NAME)) {
                 throw new IllegalArgumentException(
-                        "a service name must be 1 to 64 of [A-Za-z0-9._-], not \"" + value + "\"");
+                        "a service name must be 1 to 64 characters from [A-Za-z0-9._-], not \"" + value + "\"");
             }
             name = value;
             return this;

@@ -251,7 +251,8 @@ public final class Transaction {
     public Result<Map<String, String>> submit(Map<String, String> payloads) {
         if (Context.currentRequest() != null) {
             throw new IllegalStateException(
-                    "Submit inside a run would commit alone: use Concordat.addPayload, or Concordat.outside if it may commit alone");
+                    "Submit inside a run would commit independently: use Concordat.addPayload, or Concordat.outside if"
+                            + " it may commit independently");
         }
         if (options.isSerializable()) {
             throw Failure.payloadInSerializable().toException(options.id(), null);

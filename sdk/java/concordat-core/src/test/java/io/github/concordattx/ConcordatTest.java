@@ -66,7 +66,7 @@ class ConcordatTest {
                             Map.of(),
                             message -> new Transport.Response<>("", 200, name -> List.of(), () -> "", () -> {})))
                     .isInstanceOf(ConcordatException.MissingReceipt.class)
-                    .hasMessageContaining("https://shop/orders answered 200")
+                    .hasMessageContaining("https://shop/orders responded with status 200")
                     .hasMessageNotContaining("secret");
         }
     }
@@ -77,7 +77,7 @@ class ConcordatTest {
         DataSource source = new ConcordatDataSource(new FakePostgres().pool);
         Context.run(run, () -> {
             assertThatThrownBy(() -> transaction.submit(Map.of("kv", "1"))).hasMessageContaining("addPayload");
-            assertThatThrownBy(() -> source.getConnection("user", "")).hasMessageContaining("commit alone");
+            assertThatThrownBy(() -> source.getConnection("user", "")).hasMessageContaining("commit independently");
         });
     }
 

@@ -93,7 +93,8 @@ class TestModeTest {
         transaction.run(() -> post(200, 404));
         assertThat(rows()).containsExactly("1");
 
-        assertThatThrownBy(() -> transaction.run(() -> join(null))).hasMessageContaining("takes no part");
+        assertThatThrownBy(() -> transaction.run(() -> join(null)))
+                .hasMessageContaining("does not accept transactions");
         assertThat(join(Route.ACCEPT.withIncoming(Route.Incoming.REQUIRE))).isNull();
     }
 

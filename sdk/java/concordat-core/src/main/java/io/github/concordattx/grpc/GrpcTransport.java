@@ -175,7 +175,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         @Override
         public void onClose(Status status, Metadata trailers) {
             Status checked = status.isOk() && messages != 1
-                    ? Status.INTERNAL.withDescription("a unary call has received " + messages + " messages")
+                    ? Status.INTERNAL.withDescription("a unary call received " + messages + " messages")
                     : status;
             outcome = new Outcome<>(headers, checked.isOk() ? message : null, checked, trailers);
         }

@@ -199,8 +199,8 @@ final class ServiceInterceptor implements ServerInterceptor {
 
             if (!buffered.isClosed() && !BufferedCall.isCancelledNow()) {
                 String problem = "an asynchronous response cannot take part in a transaction, and work on its other"
-                        + " thread may have committed alone. Do the work on the method's thread, and respond"
-                        + " before the method returns";
+                        + " thread may have committed outside the transaction. Do the work on the method's thread, and"
+                        + " respond before the method returns";
                 Concordat.setRollbackOnly(problem);
                 buffered.close(Status.INTERNAL.withDescription(problem), new Metadata());
             }

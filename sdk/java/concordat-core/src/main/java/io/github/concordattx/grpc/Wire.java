@@ -18,8 +18,8 @@ final class Wire {
     static final Metadata.Key<String> FIRST_METHOD = key("concordat-method");
 
     static final Status STREAM = Status.FAILED_PRECONDITION.withDescription(
-            "a stream cannot take part in a transaction; use a unary call, or open it inside"
-                    + " Concordat.outside if its work may commit alone");
+            "a stream cannot take part in a transaction; use a unary call, or open it inside Concordat.outside if its"
+                    + " work may commit independently");
 
     /** An empty message. It encodes to zero bytes, so this adapter needs no Protocol Buffers dependency. */
     enum Empty {

@@ -128,8 +128,8 @@ public final class ConcordatHttpClient extends HttpClient {
         }
         if (!canCopy) {
             throw new IllegalStateException(client.getClass().getName()
-                    + " would follow redirects unseen, and lose the work before them. Build it"
-                    + " with Redirect.NEVER, or put ConcordatHttpClient directly around the JDK's client");
+                    + " would follow redirects internally, and lose the work done before each redirect. Build it with"
+                    + " Redirect.NEVER, or put ConcordatHttpClient directly around the JDK's client");
         }
 
         if (twin == null) {

@@ -108,7 +108,7 @@ final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
         try {
             return BodyPublishers.ofByteArray(collector.result.get(timeout.toMillis(), TimeUnit.MILLISECONDS));
         } catch (ExecutionException | TimeoutException e) {
-            throw new IOException("cannot read the body of the request", e);
+            throw new IOException("cannot read the request body", e);
         }
     }
 

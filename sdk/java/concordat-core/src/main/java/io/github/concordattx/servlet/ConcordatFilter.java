@@ -232,8 +232,9 @@ public final class ConcordatFilter implements Filter {
         @Override
         public AsyncContext startAsync() {
             throw failRun(
-                    "an asynchronous or streaming response cannot take part in a transaction, and work on its"
-                            + " other thread may have committed alone. Do the work on the handler's thread, and return the result");
+                    "an asynchronous or streaming response cannot take part in a transaction, and work on its other"
+                            + " thread may have committed outside the transaction. Do the work on the handler's thread,"
+                            + " and return the result");
         }
 
         @Override

@@ -37,8 +37,9 @@ import reactor.util.context.Context;
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static final String UNKNOWN_CONNECTOR =
-            "this WebClient has a connector of your own, which may have followed a redirect and lost the work before it."
-                    + " Turn off redirects there, and add the filter ConcordatExchangeFilter.forConnectorWithoutRedirects()";
+            "this WebClient has a custom connector, which may have followed a redirect and lost the work done before"
+                    + " it. Turn off redirects there, and add the filter"
+                    + " ConcordatExchangeFilter.forConnectorWithoutRedirects()";
 
     /**
      * The threads that send calls. Sending blocks, and Reactor's shared pool is bounded. That pool could fill up with
@@ -178,7 +179,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                 .doOnError(call::bodyFailed)
                 .doOnCancel(() -> {
                     if (!complete.get() && !Thread.currentThread().equals(deliverer.get())) {
-                        call.bodyFailed(new CancellationException("the subscriber has stopped waiting for the body"));
+                        call.bodyFailed(new CancellationException("the subscriber stopped waiting for the body"));
                     }
                 });
     }

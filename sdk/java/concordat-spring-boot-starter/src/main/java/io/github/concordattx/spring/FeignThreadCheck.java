@@ -19,9 +19,9 @@ import org.springframework.util.ReflectionUtils;
  * the call continues, and the work of both would commit.
  */
 final class FeignThreadCheck implements InvocationHandler {
-    private static final String REFUSAL = "a circuit breaker has moved the call to another thread, where it would"
-            + " commit alone. Set spring.cloud.circuitbreaker.resilience4j.disable-thread-pool=true, and limit"
-            + " the call's time with Feign's read timeout. If you use a bulkhead, make it a semaphore bulkhead";
+    private static final String REFUSAL = "a circuit breaker moved the call to another thread, where it would commit"
+            + " outside the transaction. Set spring.cloud.circuitbreaker.resilience4j.disable-thread-pool=true, and"
+            + " limit the call's time with Feign's read timeout. If you use a bulkhead, make it a semaphore bulkhead";
 
     private final InvocationHandlerFactory factory;
     private final Target<?> target;

@@ -83,9 +83,8 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
         Assert.state(
                 Proxy.isProxyClass(bean.getClass()),
                 () -> PROPERTY + " names the bean " + name
-                        + ", which is no RestTemplate, RestClient, WebClient, builder"
-                        + " of those, Feign client or HTTP interface. If its calls may commit alone, wrap them in"
-                        + " Concordat.outside instead");
+                        + ", which is not a RestTemplate, RestClient, WebClient, builder of those, Feign client or HTTP"
+                        + " interface. If its calls may commit independently, wrap them in Concordat.outside instead");
 
         ProxyFactory factory = new ProxyFactory(bean);
         factory.addAdvice((MethodInterceptor) call -> {

@@ -292,7 +292,7 @@ class ConcordatAutoConfigurationTest {
     void aMisspelledDataSourceStopsTheStart() {
         runner.withBean("dataSource", Pool.class, Pool::new)
                 .withPropertyValues("concordat.data-sources.main.strict=true")
-                .run(context -> assertThat(context).getFailure().hasMessageContaining("there are [dataSource]"));
+                .run(context -> assertThat(context).getFailure().hasMessageContaining("beans are [dataSource]"));
     }
 
     @Test

@@ -198,7 +198,7 @@ class HttpClientsTest {
         for (var call : streamingCalls(url + "/half").entrySet()) {
             assertThat(failureOf(() -> readUntilItBreaks(call.getValue())))
                     .as(call.getKey())
-                    .contains("broke off");
+                    .contains("was cut off");
         }
         for (var call : streamingCalls(url + "/half?read").entrySet()) {
             assertThat(failureOf(() -> readUntilItBreaks(call.getValue())))
@@ -231,7 +231,7 @@ class HttpClientsTest {
         Flux<byte[]> body = response.bodyToFlux(byte[].class)
                 .timeout(Mono.never(), chunk -> Mono.delay(Duration.ofMillis(1)))
                 .onErrorComplete();
-        assertThat(failureOf(body::blockLast)).contains("broke off");
+        assertThat(failureOf(body::blockLast)).contains("was cut off");
     }
 
     private static IncomingRequest join(String method, List<String> headers) {

@@ -208,7 +208,8 @@ class SpringTransactionsTest {
 
     @Test
     void anUnfinishedFutureFailsWithAdviceThatWorks() {
-        assertThatThrownBy(shop::unfinished).hasMessageContainingAll("may have committed alone", "Concordat.propagate");
+        assertThatThrownBy(shop::unfinished)
+                .hasMessageContainingAll("may have committed outside the transaction", "Concordat.propagate");
 
         decline(() -> CompletableFuture.runAsync(Concordat.propagate(() -> H2.insert(source, "declined")))
                 .join());

@@ -124,7 +124,8 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
     /** Builds the exception and also fails the run, because a mock or the failsafe strategy may swallow it. */
     static RpcException refuse(URL url, Invocation invocation, String reason) {
         String message = Wire.path(url, invocation) + " cannot take part in a transaction: " + reason
-                + ". Make it an ordinary call. If its work may commit alone, wrap the call in Concordat.outside";
+                + ". Make it an ordinary call. If its work may commit independently, wrap the call in"
+                + " Concordat.outside";
         Concordat.setRollbackOnly(message);
         return new RpcException(RpcException.BIZ_EXCEPTION, message);
     }

@@ -80,7 +80,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         invocation.getInvokedInvokers().forEach(original::addInvokedInvoker); // for Dubbo's metrics and traces
         // Only the last response's receipts are kept, so the work of any other successful provider would be lost.
         if (tries.haveSeveralResults()) {
-            throw ConsumerFilter.refuse(next.getUrl(), original, "its cluster has called several providers");
+            throw ConsumerFilter.refuse(next.getUrl(), original, "its cluster called several providers");
         }
         return response;
     }

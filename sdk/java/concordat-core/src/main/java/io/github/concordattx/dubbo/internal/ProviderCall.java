@@ -72,9 +72,9 @@ final class ProviderCall {
         Result result = handler.invoke(invocation);
 
         if (result instanceof AsyncRpcResult async && !async.getResponseFuture().isDone()) {
-            String problem = "an asynchronous response cannot take part in a transaction, and work on its other"
-                    + " thread may have committed alone. Do the work on the method's thread, before the method returns,"
-                    + " and return CompletableFuture.completedFuture";
+            String problem = "an asynchronous response cannot take part in a transaction, and work on its other thread"
+                    + " may have committed outside the transaction. Do the work on the method's thread, before the"
+                    + " method returns, and return CompletableFuture.completedFuture";
             Concordat.setRollbackOnly(problem);
             return AsyncRpcResult.newDefaultAsyncResult(new IllegalStateException(problem), invocation);
         }

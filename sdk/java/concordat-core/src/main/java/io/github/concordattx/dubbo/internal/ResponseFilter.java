@@ -54,8 +54,9 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
     /** Returns the reason to reject the call before joining its transaction, or null if there is none. */
     private String problem(Invocation invocation) {
         if (settings.provider == null) {
-            return "this provider takes no part in transactions. Enable Concordat's starter in it, or without Spring call"
-                    + " ConcordatDubbo.serve. If its work may commit alone, wrap the call in Concordat.outside";
+            return "this provider does not accept transactions. Enable Concordat's starter in it, or without Spring"
+                    + " call ConcordatDubbo.serve. If its work may commit independently, wrap the call in"
+                    + " Concordat.outside";
         }
 
         // Suppose that A calls B, which lacks the library, and B calls this provider. Dubbo forwards A's header to us
@@ -64,8 +65,8 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         String signer = invocation.getAttachment(Wire.SENDER);
         String sender = invocation.getAttachment(CommonConstants.REMOTE_APPLICATION_KEY);
         if (signer != null && sender != null && !signer.equals(sender)) {
-            return "the application " + sender + " has passed on a transaction of " + signer
-                    + " without taking part, so its own work commits alone. Add Concordat to " + sender;
+            return "the application " + sender + " forwarded a transaction from " + signer
+                    + " without taking part, so its own work commits independently. Add Concordat to " + sender;
         }
         return null;
     }

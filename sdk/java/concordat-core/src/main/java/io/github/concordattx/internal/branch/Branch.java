@@ -342,9 +342,9 @@ public final class Branch {
 
     private void attach(Connection connection, boolean inTransaction) throws SQLException {
         if (Pool.isWrapped(connection)) {
-            throw run.refuse("this pool takes its connections from a wrapped data source; wrap only the pool."
-                    + " In Spring, set concordat.data-sources.BEAN.enabled=false for the inner one;"
-                    + " statements that use it directly then commit alone");
+            throw run.refuse("this pool takes its connections from a wrapped data source; wrap only the pool. In"
+                    + " Spring, set concordat.data-sources.BEAN.enabled=false for the inner one; statements that use it"
+                    + " directly then commit independently");
         }
         initialAutoCommit = connection.getAutoCommit();
         dialect = Dialect.of(connection, pool, run, inTransaction);
@@ -356,8 +356,7 @@ public final class Branch {
             if (!free.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
                 run.check();
                 throw run.fail(Failure.lockTimeout(
-                        "the pool was at its limit of max holds for " + wait
-                                + " ms. Raise the pool's size or max holds",
+                        "the pool was at its max holds limit for " + wait + " ms. Raise the pool's size or max holds",
                         null));
             }
         } catch (InterruptedException e) {
@@ -420,11 +419,11 @@ public final class Branch {
         Isolation needed = expectsDefault ? connectionIsolation : wanted;
         if (needed != Isolation.DEFAULT && IsolationLevels.isStricter(needed, actualIsolation())) {
             String reason = continued
-                    ? "an earlier call has begun this service's transaction. Set the option isolation for the whole service"
+                    ? "an earlier call began this service's transaction. Set the isolation option for the whole service"
                             + " (in Spring, concordat.service.isolation)"
-                    : "a request has one transaction in each database. Set the option isolation of the route or of"
-                            + " the transaction";
-            throw run.refuse("the isolation level comes too late: it cannot become " + IsolationLevels.sql(needed)
+                    : "a request has one transaction in each database. Set the isolation option of the route or of the"
+                            + " transaction";
+            throw run.refuse("the isolation level was set too late: it cannot become " + IsolationLevels.sql(needed)
                     + ", because " + reason);
         }
     }
@@ -449,7 +448,7 @@ public final class Branch {
                 ? "concordat.service.isolation=read-committed"
                 : "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)";
         throw run.refuse("at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and"
-                + " miss what was committed since. Set the option isolation of " + owner + " to READ COMMITTED, or to"
+                + " miss what was committed since. Set the isolation option of " + owner + " to READ COMMITTED, or to"
                 + " REPEATABLE READ to share that snapshot (in Spring, " + inSpring + ")");
     }
 

@@ -27,7 +27,7 @@ import java.util.regex.Pattern;
  */
 public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public static final String ADVICE_FOR_NOTIFY =
-            "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
+            "have the receiver poll a table instead, as described in docs/guides/job-queues.md for job queues";
 
     /**
      * SQLSTATE prefixes that can be reported after a successful commit: connection errors, idle timeouts, insufficient
@@ -39,11 +39,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     static final int SCHEMA_VERSION = 1;
 
     private static final String NOT_SET_UP =
-            "the database is not set up for this user; run 'concordat database setup' with --app-user"
-                    + " (for rotating users, see docs/operate/databases.md),"
-                    + " or restart 'concordat dev' if you use that. If it is set up, the JDBC"
-                    + " driver may route statements to other databases, as ShardingSphere's does. Such a driver cannot"
-                    + " take part: connect with the database's own";
+            "the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating"
+                    + " users, see docs/operate/databases.md), or restart 'concordat dev' if you use that. If it is set"
+                    + " up, the JDBC driver may route statements to other databases, as ShardingSphere's does. Such a"
+                    + " driver cannot take part: connect with the database's own driver";
     private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
 
     /** The database product. {@code OTHER} is allowed only in test mode. */
@@ -99,7 +98,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             case MYSQL -> new Mysql(connection, pool, state);
             case OTHER ->
                 throw state.refuse(name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
-                        + " @ConcordatTestMode in Spring. If this work may commit alone, wrap it in Concordat.outside");
+                        + " @ConcordatTestMode in Spring. If this work may commit independently, wrap it in"
+                        + " Concordat.outside");
         };
     }
 
@@ -376,7 +376,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                     // The database has refused a COMMIT, or a statement that implies one.
                     case "YC003", "1399" ->
                         Failure.rollbackOnly(
-                                "a statement has tried to commit, as DDL does; run it before or after the transaction: "
+                                "a statement tried to commit, as DDL does implicitly; run it before or after the"
+                                        + " transaction: "
                                         + e.getMessage(),
                                 error);
                     default -> null;
@@ -421,15 +422,15 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             String advice = state.role == RunState.Role.SERVICE
                     ? state.holding.adviceForSecondCall()
                     : Holding.adviceForSameDatabase();
-            return Failure.secondCall(secondCall.group(1), "it could not see the work of the first. " + advice);
+            return Failure.secondCall(secondCall.group(1), "it could not see the work of the first call. " + advice);
         } else if (state.terms.serializable() && (sqlState.equals("25006") || isRefusalOfStandby(e))) {
             // Replace the message, because PostgreSQL's hint recommends a weaker isolation level.
             message = "a serializable transaction prepares every branch, even one that only reads, which a read replica"
-                    + " or a read-only session cannot do; use a pool of the primary that may write";
+                    + " or a read-only session cannot do; use a read-write pool on the primary";
         } else if (routineIsMissing) {
             message = NOT_SET_UP + ": " + message;
         } else if (sqlState.equals("0A000") && message.contains("NOTIFY")) {
-            message += ". A trigger or function has sent it; " + ADVICE_FOR_NOTIFY;
+            message += ". A trigger or function sent it; " + ADVICE_FOR_NOTIFY;
         } else if (sqlState.equals("0A000")) {
             message += ". Use an ordinary table or cursor."
                     + " Release a session lock that is still held before the request ends";

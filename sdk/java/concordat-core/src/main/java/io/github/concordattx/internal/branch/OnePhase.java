@@ -95,8 +95,8 @@ public final class OnePhase {
         } catch (SQLException | RuntimeException e) {
             WARNINGS.log(
                     Level.WARNING,
-                    "transaction " + branch.run.id + " has committed in one phase, and its connection is closed because"
-                            + " of a later error",
+                    "transaction " + branch.run.id + " committed in one phase, but its connection was closed because of"
+                            + " a later error",
                     e);
             branch.discard();
         }

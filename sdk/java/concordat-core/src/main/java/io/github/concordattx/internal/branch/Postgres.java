@@ -520,7 +520,7 @@ final class Postgres extends Dialect {
         }
         if (!begun) { // The next statement could run outside a branch.
             throw new SQLException(
-                    "the first statement has failed in the driver, so the branch may not have begun", carrierError);
+                    "the first statement failed in the driver, so the branch may not have begun", carrierError);
         }
         return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
     }

@@ -57,12 +57,12 @@ final class TestModeDialect extends Dialect {
 
     @Override
     void commitOnePhase() {
-        throw new UnsupportedOperationException("the test mode ignores one-phase commit");
+        throw new UnsupportedOperationException("test mode ignores one-phase commit");
     }
 
     @Override
     void endRead() {
-        throw new UnsupportedOperationException("the test mode prepares every branch");
+        throw new UnsupportedOperationException("test mode prepares every branch");
     }
 
     @Override

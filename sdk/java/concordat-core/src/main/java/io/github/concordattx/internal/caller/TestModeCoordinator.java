@@ -131,7 +131,8 @@ public final class TestModeCoordinator implements Coordinator {
     @Override
     public Outcome get(String id) {
         if (!committed.contains(id)) {
-            throw new ConcordatException.ClusterError(id, "NOT_FOUND", "this test has not committed it", null);
+            throw new ConcordatException.ClusterError(
+                    id, "NOT_FOUND", "this test has not committed a transaction with that id", null);
         }
         return Outcome.COMMIT;
     }

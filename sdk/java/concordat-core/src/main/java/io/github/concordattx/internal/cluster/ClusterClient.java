@@ -117,14 +117,14 @@ public final class ClusterClient {
                     return new Reply(response.statusCode(), body, true, null);
                 }
             } catch (IllegalArgumentException e) {
-                Log.LOG.log(Level.DEBUG, "a node or proxy answered without JSON", e);
+                Log.LOG.log(Level.DEBUG, "a node or proxy responded without JSON", e);
             }
-            String message = response.uri() + " answered " + response.statusCode() + " without JSON";
+            String message = response.uri() + " responded with status " + response.statusCode() + " without JSON";
             return new Reply(response.statusCode() == 200 ? 0 : response.statusCode(), error(message), true, null);
         }
 
         static Reply of(URI node, Throwable e, boolean sent) {
-            return new Reply(0, error("no answer from " + node + ": " + e), sent, e);
+            return new Reply(0, error("no response from " + node + ": " + e), sent, e);
         }
 
         private static Json error(String message) {
@@ -263,7 +263,7 @@ public final class ClusterClient {
                 throw error.toException(id);
             } else if (Timers.now() >= deadline) {
                 throw new ConcordatException.ClusterError(
-                        id, "UNAVAILABLE", "no run was started, because no leader answers", null);
+                        id, "UNAVAILABLE", "no run was started, because no leader is responding", null);
             }
             Timers.sleep(Math.min(pause, deadline - Timers.now()));
         }

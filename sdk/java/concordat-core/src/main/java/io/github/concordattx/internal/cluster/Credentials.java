@@ -63,7 +63,7 @@ record Credentials(String identity, String authorities) {
             }
         }
         if (trusted.size() == 0 && !authorities.equals(identity)) {
-            throw new CertificateException("the file of CAs has no CA certificate");
+            throw new CertificateException("the CA file contains no CA certificate");
         }
         TrustManagerFactory trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
         trust.init(trusted.size() == 0 ? null : trusted);

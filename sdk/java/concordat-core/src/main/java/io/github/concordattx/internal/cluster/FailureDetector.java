@@ -143,8 +143,8 @@ final class FailureDetector {
         // Compare terms too, because a lagging node may still report the leader of an earlier term.
         boolean replaced = !latest.leader().equals(old.leader()) && latest.term() > old.term();
         if (replaced) {
-            return "node " + latest.leader() + " leads now";
+            return "node " + latest.leader() + " is now the leader";
         }
-        return silent ? "the node no longer answers, but another one does" : null;
+        return silent ? "the node no longer responds, but another one does" : null;
     }
 }

@@ -30,9 +30,9 @@ import java.util.concurrent.Semaphore;
  * branch's lock.
  */
 final class CallSeparation implements CallBoundary {
-    private static final String LOST_LOCKS = "this write could lose an update: an earlier call has read with a lock,"
-            + " such as FOR UPDATE, and then released it by a rollback. Commit in that handler, or set the"
-            + " isolation of the whole service to REPEATABLE READ";
+    private static final String LOST_LOCKS = "this write could lose an update: an earlier call did a locking read, such"
+            + " as FOR UPDATE, and then released the lock by rolling back. Commit in that handler, or set the isolation"
+            + " of the whole service to REPEATABLE READ";
 
     private final Hold hold;
     /** The steps that have used the branch. Each started with a savepoint that is still open. */
@@ -94,9 +94,9 @@ final class CallSeparation implements CallBoundary {
         }
         if (inheritsDirtySession) {
             throw branch.run.refuse(
-                    "an earlier call has changed the database session in a way that cannot be restored, such"
-                            + " as a MySQL variable or a setting with a computed name, and this call would inherit that."
-                            + " Pass such values as parameters of your statements");
+                    "an earlier call changed the database session in a way that cannot be restored, such as a MySQL"
+                            + " variable or a setting with a computed name, and this call would inherit that. Pass such"
+                            + " values as parameters of your statements");
         }
         if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
             throw branch.run.refuse(

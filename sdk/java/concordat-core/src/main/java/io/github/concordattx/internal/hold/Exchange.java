@@ -171,7 +171,8 @@ public final class Exchange<R> {
 
         Transport.Response<R> response = transport.send(message(header));
         int status = response.status();
-        return new Answer<>(response, verify(header, status, response.headers()), target + " answered " + status);
+        return new Answer<>(
+                response, verify(header, status, response.headers()), target + " responded with status " + status);
     }
 
     /** Returns whether no connection was established, so that no server can have received the request. */
@@ -272,8 +273,8 @@ public final class Exchange<R> {
         misses++;
         if (misses >= MAX_MISSES || Timers.now() >= deadline) {
             throw new NotAccepted(Failure.lostHold(
-                    misses + " tries have not reached the replica that holds this transaction's work at " + target
-                            + ". Its process has ended, or the load balancer must hash the header " + RUN
+                    misses + " attempts failed to reach the replica that holds this transaction's work at " + target
+                            + ". Either that replica has stopped, the load balancer does not hash the header " + RUN
                             + ", or two services have the same name",
                     null));
         }

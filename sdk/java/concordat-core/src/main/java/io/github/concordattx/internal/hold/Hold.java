@@ -102,7 +102,7 @@ public final class Hold {
             stepsToKeep = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
             if (stepsToKeep == 0) {
                 throw call.run.fail(Failure.lostHold(
-                        "the call that this one follows was undone, perhaps because a proxy repeated a request", null));
+                        "the previous call was undone, perhaps because a proxy repeated a request", null));
             }
             discarded = removeSteps(stepsToKeep);
             held = branches;
@@ -134,7 +134,7 @@ public final class Hold {
 
     /** Returns the failure for a request whose hold no longer exists. It is a conflict, so the run can be retried. */
     public static Failure lost() {
-        return Failure.lostHold("it has ended by a rollback, its timeout or a broken connection", null);
+        return Failure.lostHold("the hold was ended by a rollback, a timeout or a broken connection", null);
     }
 
     /** Ends a call and records it as a step. Returns the step's ticket, or null if there is nothing to hold. */

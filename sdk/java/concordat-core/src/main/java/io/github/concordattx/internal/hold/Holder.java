@@ -62,14 +62,14 @@ public final class Holder {
             return Optional.of("it has no name. Set spring.application.name, or without Spring, Service.Builder.name");
         }
         if (threads == 1) {
-            return Optional.of("it has a single thread, which could wait for a lock that only the next call frees."
-                    + " Raise the server's threads, such as server.tomcat.threads.max");
+            return Optional.of("it has a single thread, which could wait for a lock that only the next call releases."
+                    + " Raise the server's thread count, such as server.tomcat.threads.max");
         }
         return Optional.empty();
     }
 
     public static String cannotHold(String reason) {
-        return "this service cannot hold, because " + reason;
+        return "this service cannot hold transactions open, because " + reason;
     }
 
     /** Creates the token with which a caller reaches its hold again. It names this replica and one call. */

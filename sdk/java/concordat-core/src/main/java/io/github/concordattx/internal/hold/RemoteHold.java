@@ -45,7 +45,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
             sender.run.fail(e.failure);
         } catch (Exception e) {
             sender.run.checkTimeout();
-            sender.run.fail(Failure.lostHold(target + " has not answered the request to prepare", e));
+            sender.run.fail(Failure.lostHold(target + " did not respond to the prepare request", e));
         }
     }
 
@@ -64,17 +64,16 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
             sender.requireDone(ticket.service());
             if (sender.run.terms.serializable() && !answer.header().serializable()) {
                 sender.run.refuse("the service " + ticket.service()
-                        + " has prepared its work without confirming that it is serializable; upgrade its library");
+                        + " prepared its work without confirming that it is serializable; upgrade its library");
             }
         } else if (status >= 500) {
             // The service or a gateway is unavailable. A lost hold is a conflict, so the run can be retried.
-            sender.run.fail(Failure.lostHold(answer.source() + " to the request to prepare", null));
+            sender.run.fail(Failure.lostHold(answer.source() + " to the prepare request", null));
         } else {
-            sender.run.refuse("the request to prepare has not reached the library (" + answer.source()
-                    + "). A gateway, a router, or a CORS or authentication handler around the"
-                    + " middleware has answered it. Let that pass OPTIONS requests with the header"
-                    + " Concordat-Transaction. Over gRPC, the server needs"
-                    + " ConcordatGrpc.holdsService(), or in Go concordatgrpc.Register");
+            sender.run.refuse("the prepare request did not reach the library (" + answer.source()
+                    + "). A gateway, a router, or a CORS or authentication handler around the middleware responded"
+                    + " instead. Configure it to forward OPTIONS requests with the Concordat-Transaction header. Over"
+                    + " gRPC, the server needs ConcordatGrpc.holdsService(), or in Go concordatgrpc.Register");
         }
     }
 

@@ -31,8 +31,8 @@ public final class Sender {
     /** Fails the run if no signing key is configured. */
     public void checkKey() {
         if (keys.isEmpty()) {
-            throw run.refuse(
-                    "a call in a transaction needs a signing key; set " + Keys.VARIABLE + " as in the services");
+            throw run.refuse("a call in a transaction needs a signing key; set " + Keys.VARIABLE
+                    + " to the same value as in the services");
         }
     }
 
@@ -66,8 +66,8 @@ public final class Sender {
         if (!tickets.isDone(service)) {
             run.failUnlessFailed(
                     "the service " + service
-                            + " has not prepared the work that it holds, so the commit would lose it. Check"
-                            + " that all services have different names",
+                            + " did not prepare the work that it holds, so the commit would lose it. Check that all"
+                            + " services have different names",
                     null);
         }
     }

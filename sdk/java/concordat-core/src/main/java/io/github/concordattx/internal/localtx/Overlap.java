@@ -196,9 +196,9 @@ final class Overlap {
     private void countWriter() {
         writers++;
         if (writers == CACHED_SUBTRANSACTIONS && branch.dialect().hasSubtransactions()) {
-            branch.run.warnOnce("has written in " + writers + " local transactions or single statements, which are"
-                    + " subtransactions in PostgreSQL. More than that make the snapshots of other sessions slower, above"
-                    + " all on standbys. Put one local transaction around the loop, or use a batch");
+            branch.run.warnOnce("wrote data in " + writers + " local transactions or single statements, which are"
+                    + " subtransactions in PostgreSQL. Exceeding that number slows down the snapshots of other"
+                    + " sessions, especially on standbys. Put one local transaction around the loop, or use a batch");
         }
     }
 
@@ -258,7 +258,8 @@ final class Overlap {
 
         overdueWriter = writer;
         if (!canRunBeside) {
-            String how = "one has written and did not end within " + timeout + " ms, while another waited to write";
+            String how = "one had uncommitted writes and did not end within " + timeout
+                    + " ms, while another waited to write";
             throw branch.run.fail(Failure.lockTimeout(describe(how), null));
         }
     }
@@ -274,12 +275,13 @@ final class Overlap {
             Statement statement,
             Work<T, SQLException> method)
             throws SQLException {
-        String twoWriters = "one has written and is still open, and another would write, lock or change a setting";
+        String twoWriters =
+                "one is still open with uncommitted writes, and another would write, lock or change a setting";
         if (!reader.canRunBeside(text)) {
             throw forbid(twoWriters);
         }
         if (current.isAborted()) {
-            throw forbid("one has failed and is still open, and another has sent a statement");
+            throw forbid("one is still open after an error, and another sent a statement");
         }
         current.wasReadBeside = true;
 
@@ -353,15 +355,15 @@ final class Overlap {
     void commit(SavepointTransaction transaction) {
         if (isCurrent(transaction)) {
             if (transaction.violatesReadOnly()) {
-                throw branch.run.refuse(
-                        "a read-only local transaction has written; make it and its session read-write");
+                throw branch.run.refuse("a read-only local transaction wrote data; make it and its session read-write");
             }
             if (transaction.failedBeside && transaction.hasWritten()) {
-                throw forbid("one commits a write, although its statement has failed while another had written");
+                throw forbid("one tried to commit a write, although its statement failed while another had uncommitted"
+                        + " writes");
             }
             if (transaction.stale && transaction.hasWritten() && branch.preventsLostUpdates()) {
-                throw forbid("one has read, another has written since, and now the first commits a write, which could"
-                        + " be a lost update that the isolation level forbids");
+                throw forbid("one read data, another then wrote, and now the first commits a write, which could be a"
+                        + " lost update that the isolation level forbids");
             }
             markReadersStale(transaction);
             branch.ownRun(transaction::commit);
@@ -402,7 +404,7 @@ final class Overlap {
     /** Called when a writer rolls back. If a read ran beside that writer, the request can no longer succeed. */
     private void checkDirtyRead(SavepointTransaction writer) {
         if (writer.wasReadBeside) {
-            branch.run.forbidSuccess(describe("one was rolled back after another could read its writes"));
+            branch.run.forbidSuccess(describe("one was rolled back after another may have read its writes"));
         }
     }
 
@@ -442,8 +444,8 @@ final class Overlap {
     }
 
     static String describe(String how) {
-        return "local transactions of one request overlap: " + how
-                + ". All connections of a request share one session in each"
-                + " database, so run the transactions one after the other, or use one";
+        return "local transactions in the same request overlap: " + how
+                + ". All connections of a request share one session in each database, so run the transactions one after"
+                + " the other, or use one transaction";
     }
 }

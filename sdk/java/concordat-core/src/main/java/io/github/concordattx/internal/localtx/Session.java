@@ -183,14 +183,14 @@ public final class Session {
         }
         if (text.has(SqlText.Form.SETS_ISOLATION)) {
             throw run.refuse("an isolation level in SQL would not apply, because the request's transaction has begun."
-                    + " Set the option isolation of the route or of the transaction");
+                    + " Set the isolation option of the route or of the transaction");
         }
 
         branch.begin(handle.isolation, handle.autoCommit());
         if (text.has(Trait.SESSION_LOCK)) {
-            throw run.refuse("this session lock would be released before the global commit, and so protect nothing."
-                    + " Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock"
-                    + " as statements of their own");
+            throw run.refuse("this session lock would be released before the global commit, and so would protect"
+                    + " nothing. Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and"
+                    + " the unlock as separate statements");
         }
         if (text.has(Trait.ADVISORY_LOCK)) {
             overlap.sharedState.takesSessionLock(this);
@@ -247,9 +247,9 @@ public final class Session {
      */
     private void rollbackInsteadOfCommit() {
         if (transaction.keptWrites > 0) {
-            run.forbidSuccess("a local transaction has written, and has ignored a later error, so it was rolled back"
-                    + " instead of committed. Let that error end the transaction, or put a savepoint around the statement"
-                    + " that may fail (in Spring, propagation NESTED) and catch the error outside it");
+            run.forbidSuccess("a local transaction wrote data and ignored a later error, so it was rolled back instead"
+                    + " of committed. Let that error end the transaction, or put a savepoint around the statement that"
+                    + " may fail (in Spring, propagation NESTED) and catch the error outside it");
         }
         rollback();
     }

@@ -96,7 +96,7 @@ final class Settings {
             if (value == null || !value.equals(read(name))) {
                 String setting = name.equals(SqlText.UNKNOWN) ? "the session's state" : name;
                 throw branch.run.refuse(
-                        Overlap.describe("one connection has changed " + setting + " while another is open"));
+                        Overlap.describe("one connection changed " + setting + " while another is open"));
             }
         });
         view.expected.clear();

@@ -98,8 +98,9 @@ final class SharedReads {
     void checkRollback() {
         branch.ownRun(this::refreshState);
         if (state == State.HAS_WRITTEN) {
-            throw branch.run.refuse("a read has written, as through a view, and the failure of a read that shared its"
-                    + " savepoint has undone that. Run the read that writes in a local transaction of its own");
+            throw branch.run.refuse("a read had a side effect, such as a write through a view, and the failure of a"
+                    + " read that shared its savepoint undid it. Run the read with the side effect in its own local"
+                    + " transaction");
         }
     }
 

@@ -74,8 +74,8 @@ final class SharedState {
     void checkSettings(SavepointTransaction transaction) {
         if (settingOwner != null && !settingOwner.equals(transaction)) {
             throw branch.run.refuse(
-                    "another local transaction has changed a setting by set_config with a computed name or"
-                            + " scope, so it would leak into this one. Use a literal or a parameter for both");
+                    "another local transaction changed a setting through set_config with a computed name or scope, so"
+                            + " it would leak into this one. Use a literal or a parameter for both");
         }
     }
 

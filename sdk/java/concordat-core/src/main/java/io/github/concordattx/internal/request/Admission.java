@@ -211,9 +211,9 @@ public final class Admission {
 
     private static Answered takesNoPart(String method, String path) {
         return refuse(method + " " + path
-                + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
-                + " (without Spring, in the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc),"
-                + " or call it as outside work if it may commit alone");
+                + " does not accept transactions. List it in concordat.routes with incoming=accept (without Spring, in"
+                + " the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc), or call it as outside work if it"
+                + " may commit independently");
     }
 
     private static boolean ignores(Route route) {
@@ -350,13 +350,14 @@ public final class Admission {
 
         if (!HAS_WRAPPED.get()) {
             request.run.failUnlessFailed(
-                    "this service has wrapped no data source and no HTTP client, so the handler's work may have"
-                            + " committed already. Use ConcordatDataSource or ConcordatHttpClient",
+                    "this service has not wrapped any data source or HTTP client, so the handler's work may have"
+                            + " committed outside the transaction. Use ConcordatDataSource or ConcordatHttpClient",
                     null);
         } else {
             request.run.warnOnce(
-                    "has succeeded without a wrapped data source or a call. If it has written, that has committed"
-                            + " outside the transaction: wrap the pool, and use Concordat.propagate for other threads");
+                    "succeeded without using a wrapped data source or calling a service. Anything that it wrote was"
+                            + " committed outside the transaction: wrap the pool, and use Concordat.propagate for other"
+                            + " threads");
         }
     }
 

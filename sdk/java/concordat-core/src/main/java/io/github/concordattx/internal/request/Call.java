@@ -122,14 +122,14 @@ public final class Call {
             answer.discard();
             target = target.redirect(response);
         }
-        throw new IOException(first + " has redirected more than " + MAX_REDIRECTS + " times");
+        throw new IOException(first + " redirected more than " + MAX_REDIRECTS + " times");
     }
 
     /** Sends the request to one URL, without following redirects, and collects the results from the response. */
     private <R> Exchange.Answer<R> exchange(Target target, Transport<R> transport) throws IOException {
         request.run.check();
         if (closed.get()) {
-            throw new IOException("the call has been cancelled");
+            throw new IOException("the call was cancelled");
         }
 
         // After a redirect, send the newest tickets. A service takes an older ticket to mean that its last response was
@@ -235,11 +235,13 @@ public final class Call {
     }
 
     private ConcordatException missingReceipt(Exchange.Answer<?> answer) {
-        String message = "the response has no valid Concordat-Receipts, so its work may have been committed alone ("
-                + answer.source() + "). Add Concordat"
-                + " to that service, let a cache in front of it pass requests with the header " + SignedHeader.HEADER
-                + ", or wrap the call in Concordat.outside if its work may commit alone"
-                + " (in Spring, concordat.excluded-clients excludes a whole client)";
+        String message =
+                "the response has no valid Concordat-Receipts header, so the service's work may have committed outside"
+                        + " the transaction ("
+                        + answer.source() + "). Add Concordat to that service, bypass any cache for requests with the"
+                        + " header " + SignedHeader.HEADER
+                        + ", or wrap the call in Concordat.outside if its work may commit independently (in Spring,"
+                        + " concordat.excluded-clients excludes a whole client)";
         return request.run.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
     }
 
@@ -297,8 +299,8 @@ public final class Call {
     private void checkBody() {
         if (bodyError != null && writesWillCommit && !request.run.hasEnded()) {
             request.run.failUnlessFailed(
-                    "the body of a response broke off after its successful status, so the call seems to have failed,"
-                            + " but its writes would commit. Run the whole transaction again, instead of that call",
+                    "a response body was cut off after a success status, so the call appeared to fail, but its writes"
+                            + " would commit. Run the whole transaction again instead of retrying that call",
                     bodyError);
         }
     }

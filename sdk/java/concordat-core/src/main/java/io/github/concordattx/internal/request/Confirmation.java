@@ -71,24 +71,25 @@ final class Confirmation {
     /** Returns the remedy to include in the error message. */
     private String advice(boolean isSigned) {
         if (!isSigned) {
-            return "A gateway, a router or a service without the library has answered. Let the call's error end the"
-                    + " transaction; after a redirect, call the final URL; or wrap the call in Concordat.outside if its"
-                    + " work may commit alone";
+            return "A gateway, a router or a service without the library sent the response. Let the call's error end"
+                    + " the transaction; after a redirect, call the final URL; or wrap the call in Concordat.outside if"
+                    + " its work may commit independently";
         }
         if (run.holding == Holding.NOT_ASKED) {
-            return "Let the call's error end the transaction, or set the option hold on the caller's transaction (in"
-                    + " Java, hold(true) or @ConcordatTransaction(hold = true)), with which a service keeps the reads of"
+            return "Let the call's error end the transaction, or set the hold option on the caller's transaction (in"
+                    + " Java, hold(true) or @ConcordatTransaction(hold = true)), which lets a service keep the reads of"
                     + " a failed call";
         }
         return "Let the call's error end the transaction. A service cannot keep the reads of a failed call if it has"
-                + " max holds 0, if the call is a call-back, or if its own calls have written";
+                + " max holds set to 0, if the call loops back to a waiting service, or if its own calls have written"
+                + " data";
     }
 
     /** Called when a call did work, was redirected and then failed, so that its branches are left out of the commit. */
     void droppedWork() {
         if (run.terms.serializable()) {
-            forbidSuccess("it has failed after a redirect, so the reads of its first request will not be validated."
-                    + " Let the call's error end the transaction, or do not follow the redirect");
+            forbidSuccess("it failed after a redirect, so the reads of its first request will not be validated. Let the"
+                    + " call's error end the transaction, or do not follow the redirect");
         }
     }
 
@@ -97,7 +98,7 @@ final class Confirmation {
         // Hold the monitor so that other threads see both changes together.
         synchronized (run) {
             if (!withheld.getAndSet(true)) {
-                run.forbidSuccess("a serializable transaction cannot go on after this call: " + reason);
+                run.forbidSuccess("a serializable transaction cannot continue after this call: " + reason);
             }
         }
     }

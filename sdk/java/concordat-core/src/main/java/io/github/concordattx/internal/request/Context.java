@@ -50,8 +50,8 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         if (!context.joined) {
             throw new ConcordatException.NoTransaction(
                     context.request.run.id,
-                    "this task runs on another thread, where its work would commit alone. To take part, submit"
-                            + " Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE);
+                    "this task runs on another thread, where its work would commit outside the transaction. To take"
+                            + " part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE);
         }
         return context.request;
     }

@@ -150,17 +150,17 @@ public final class Incoming implements Joined {
     private void checkSuccess(int status) {
         if (handlerError != null && request.run.failure() == null && !isReadOnly()) {
             request.run.failUnlessFailed(
-                    "the handler has failed after a write or a callback: it threw "
+                    "the handler failed after a write or a callback: it threw "
                             + handlerError.getClass().getName()
                             + ", so its work is rolled back, but the response has status " + status
-                            + ". Let the exception handler answer with 400 or more",
+                            + ". Make the exception handler respond with a status of 400 or more",
                     handlerError);
         }
         if (Target.isRedirect(status) && header.forbidsRedirect()) {
             request.run.failUnlessFailed(
-                    "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing"
-                            + " its receipts. Call the final URL, or turn off redirects in that client and"
-                            + " add the adapter that docs/guides/java.md#redirects shows",
+                    "the handler responded with a redirect, which the caller's HTTP client could follow without seeing"
+                            + " its receipts. Call the final URL, or turn off redirects in that client and add the"
+                            + " adapter described in docs/guides/java.md#redirects",
                     null);
         }
         if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
@@ -262,9 +262,9 @@ public final class Incoming implements Joined {
                 .filter(Branch::isUsable)
                 .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
                 .orElseThrow(() -> request.run.refuse(
-                        "a service learns the outcome from its database, and this request used none. Move the"
-                                + " callback or the cache update to the caller, or run it at once in Concordat.outside"
-                                + " if it may survive a rollback"));
+                        "a service learns the outcome from its database, but this request did not use a database. Move"
+                                + " the callback or the cache update to the caller, or run it immediately in"
+                                + " Concordat.outside if it may survive a rollback"));
     }
 
     /** Returns whether the request is being finished from inside the handler, as when it flushes the response. */

@@ -204,8 +204,8 @@ public final class Request {
             }
             if (!branches.options.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
                 throw new IllegalStateException(
-                        "the request has used a database already; call Concordat.independentCalls() before"
-                                + " the first statement");
+                        "the request has already used a database; call Concordat.independentCalls() before the first"
+                                + " statement");
             }
             branches.options.declareIndependent();
         }
@@ -221,11 +221,11 @@ public final class Request {
 
             if (callsInProgress > 0) {
                 run.failUnlessFailed(
-                        "a call is still in progress; wait for all calls before you return. In Spring,"
-                                + " a call also stays open if it fails before it is sent, or if its client has a request factory"
-                                + " of your own. Turn off redirects in that client's factory, and add"
-                                + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body that cannot"
-                                + " be serialized always fails the run",
+                        "a call is still in progress; wait for all calls before you return. In Spring, a call also"
+                                + " stays open if it fails before it is sent, or if its client has a custom request"
+                                + " factory. Turn off redirects in that client's factory, and add"
+                                + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body"
+                                + " that cannot be serialized always fails the run",
                         null);
             }
             if (effects.wouldCommitRolledBackWork()) {
@@ -312,11 +312,11 @@ public final class Request {
             return;
         }
 
-        String problem = "one call has read there and another has written, in separate database transactions, so the"
-                + " isolation level cannot prevent a lost update. ";
+        String problem = "one call read from that database and another wrote to it, in separate database transactions,"
+                + " so the isolation level cannot prevent a lost update. ";
         if (sender.tickets.areUsed()) {
-            problem += "A failed call may have ended the hold of a service behind it; then run the whole transaction"
-                    + " again, instead of going on after that call. ";
+            problem += "A failed call may have ended the hold of a downstream service, so run the whole transaction"
+                    + " again instead of continuing after that call. ";
         }
         throw run.fail(Failure.secondCall(
                 readAndWritten.get(), problem + calls.adviceAfterProtectedRead(readAndWritten.get())));

@@ -52,8 +52,8 @@ final class RequestFromTest implements Joined {
         boolean succeeded = status > 0 && status < 400 && !handlerFailed;
         if (!succeeded && countChanges() > changesBefore) {
             request.run.forbidSuccess(
-                    "a request failed after a write or a callback, and test mode cannot undo one request alone;"
-                            + " let the transaction function fail too, or run this test against 'concordat dev'");
+                    "a request failed after a write or a callback, and test mode cannot roll back a single request; let"
+                            + " the transaction function fail too, or run this test against 'concordat dev'");
         }
         return new ServiceReply("none", status, null);
     }

@@ -15,11 +15,11 @@ import java.util.Optional;
  * call. Only the sender sees enough calls to tell these cases apart.
  */
 public final class CallLog {
-    private static final String ONLY_HOLD = "Set the option hold on the caller's transaction (in Java, hold(true) or"
+    private static final String ONLY_HOLD = "Set the hold option on the caller's transaction (in Java, hold(true) or"
             + " @ConcordatTransaction(hold = true)), so that a service runs all its calls in one database transaction;"
-            + " every service on the way must allow holds";
-    private static final String REPEATED = "A client or proxy has repeated a call that was already being served, as"
-            + " Dubbo does by default. Give that call a longer timeout, or turn off its retries";
+            + " every service in the call chain must allow holds";
+    private static final String REPEATED = "A client or proxy repeated a call that was already being served, as Dubbo"
+            + " does by default. Give that call a longer timeout, or turn off its retries";
 
     private final List<Entry> entries = new ArrayList<>();
 
@@ -157,7 +157,7 @@ public final class CallLog {
     private static String adviceForPair(ResponseHeader first, ResponseHeader second) {
         if (first.leaf() && second.leaf() && !first.service().equals(second.service())) {
             return Holding.withIndependence("The services " + first.service() + " and " + second.service()
-                    + " use the same database, and a hold cannot join them");
+                    + " use the same database, and they cannot share a database transaction, even with a hold");
         }
         return ONLY_HOLD;
     }

@@ -64,9 +64,9 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
     public static Failure conflict(Kind kind, String message, Throwable cause) {
         String what = switch (kind) {
-            case DEADLOCK -> "a branch had a deadlock";
+            case DEADLOCK -> "a branch was involved in a deadlock";
             case SERIALIZATION_FAILURE -> "a branch had a serialization failure";
-            case LOST_HOLD -> "a service has lost its hold on the transaction's earlier calls";
+            case LOST_HOLD -> "a service lost its hold on the transaction's earlier calls";
             case LOCK_TIMEOUT -> "a branch waited longer than its lock timeout, perhaps in a deadlock across databases";
             default -> "the transaction had a conflict";
         };
@@ -95,9 +95,9 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     public static Failure independentInSerializable() {
         return rollbackOnly(
                 "a serializable transaction cannot have independent work, because two branches in one database could"
-                        + " not be ordered. Remove the declaration (the route's option independent, or"
+                        + " not be ordered. Remove the declaration (the route's independent option, or"
                         + " Concordat.independentCalls), and let one service do all the work in that database, with the"
-                        + " option hold if it takes several calls",
+                        + " hold option if it takes several calls",
                 null);
     }
 
@@ -141,8 +141,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
             return this;
         }
 
-        String refusal = "an earlier conflict has failed this run. Let this exception propagate, so that the caller can"
-                + " retry the whole transaction";
+        String refusal = "this run already failed because of an earlier conflict. Let this exception propagate, so that"
+                + " the caller can retry the whole transaction";
         return new Failure(kind, participant, refusal, null);
     }
 

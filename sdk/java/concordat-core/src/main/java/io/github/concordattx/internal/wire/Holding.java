@@ -9,22 +9,22 @@ package io.github.concordattx.internal.wire;
  */
 public enum Holding {
     /** The caller did not ask for holds. We cannot tell which service got the first call, so advise on both cases. */
-    NOT_ASKED("If both calls go to one service, set the option hold on the caller's transaction (in Java, hold(true) or"
-            + " @ConcordatTransaction(hold = true)); every service on the way must allow holds. If two services, or a"
-            + " service and the caller, use the same database, a hold does not help"),
+    NOT_ASKED("If both calls go to one service, set the hold option on the caller's transaction (in Java, hold(true) or"
+            + " @ConcordatTransaction(hold = true)); every service in the call chain must allow holds. If two services,"
+            + " or a service and the caller, use the same database, a hold does not help"),
     /** The caller asked for holds, but this service has disabled them. */
-    TURNED_OFF("This service has max holds 0, so it cannot keep its transaction open. Raise maxHolds (in Spring,"
-            + " concordat.service.max-holds). If another service or the caller uses the same database, that does"
-            + " not help"),
+    TURNED_OFF("This service has max holds set to 0, so it cannot keep its transaction open. Raise maxHolds (in Spring,"
+            + " concordat.service.max-holds). If another service or the caller uses the same database, that does not"
+            + " help"),
     /**
      * Service A called B, and B is now calling A. This request cannot use A's hold, because A's first request is still
      * using it.
      */
-    CALL_BACK("This is a call-back to a service that is waiting for its own call. Pass the data with"
+    CALL_BACK("This call loops back to a service that is still waiting for its own outgoing call. Pass the data with"
             + " that call, or call this service after it has responded. Otherwise"),
     /** The request uses holds. */
-    ON("If only this service uses that database, a client or proxy has repeated a call: give it a longer timeout."
-            + " If another service, the caller or a second pool uses the same database");
+    ON("If only this service uses that database, a client or proxy repeated a call: give it a longer timeout. If"
+            + " another service, the caller or a second pool uses the same database");
 
     /** The libraries for all languages use this exact wording. */
     private static final String RISK = "can lose updates";
@@ -42,15 +42,16 @@ public enum Holding {
 
     public static String adviceForSameDatabase() {
         return withIndependence(
-                "Two services, a service and the caller, or two pools use the same database, and a hold cannot join them");
+                "Two services, a service and the caller, or two pools use the same database, and they cannot share a"
+                        + " database transaction, even with a hold");
     }
 
     /** Appends the last resort, which is to allow several branches in one database by declaring them independent. */
     static String withIndependence(String remedy) {
         return remedy + ": let one of them do the work. Independent branches do not see each other's writes,"
                 + " wait for each other's locks, and " + RISK
-                + "; only if they share no rows and the transaction is not serializable,"
-                + " declare both independent, with the route's option independent (in Spring,"
-                + " independent=true in concordat.routes; in a caller, call Concordat.independentCalls() first)";
+                + "; only if they share no rows and the transaction is not serializable, declare both independent, with"
+                + " the route's independent option (in Spring, independent=true in concordat.routes; in a caller, call"
+                + " Concordat.independentCalls() first)";
     }
 }

@@ -14,7 +14,7 @@ public final class Names {
     public static String checkId(String id) {
         if (!ID.matcher(id).matches()) {
             throw new IllegalArgumentException(
-                    "id must be 1 to 48 of [A-Za-z0-9._-], and not only dots: \"" + id + "\"");
+                    "id must be 1 to 48 characters from [A-Za-z0-9._-], and not only dots: \"" + id + "\"");
         }
         return id;
     }

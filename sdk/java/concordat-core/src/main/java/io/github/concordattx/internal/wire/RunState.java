@@ -21,10 +21,10 @@ public final class RunState {
      * started is a common cause.
      */
     public static final String JOB_ADVICE =
-            "For a background job, use Concordat.afterCommit or a job queue in the database,"
-                    + " because the request's rows are not visible before the commit; only the queue survives a crash (see"
-                    + " docs/guides/job-queues.md). Use Concordat.outside only for work that needs none of those rows and may"
-                    + " commit alone";
+            "For a background job, use Concordat.afterCommit or a job queue in the database, because the request's rows"
+                    + " are not visible before the commit; only the queue survives a crash (see"
+                    + " docs/guides/job-queues.md). Use Concordat.outside only for work that needs none of those rows"
+                    + " and may commit independently";
 
     public enum Role {
         CALLER,
@@ -168,7 +168,7 @@ public final class RunState {
         checkTimeout();
         if (failure == null) {
             failedInNestedFunction = true;
-            fail(Failure.rollbackOnly("the function of a nested transaction failed: " + thrown, thrown));
+            fail(Failure.rollbackOnly("a nested transaction function failed: " + thrown, thrown));
         }
     }
 

@@ -58,10 +58,12 @@ public final class Signing {
 
     /** Verifies and parses a header. If it is invalid, throws IllegalArgumentException with advice for the sender. */
     public static SignedHeader verify(String method, String value, Keys keys, long now) {
-        require(!keys.isEmpty(), "this service has no signing key; set " + Keys.VARIABLE + " as in its callers");
+        require(
+                !keys.isEmpty(),
+                "this service has no signing key; set " + Keys.VARIABLE + " to the value that its callers use");
         require(
                 !value.contains(","),
-                "the header Concordat-Transaction must appear once; check the proxies in front of this service");
+                "the Concordat-Transaction header must appear only once; check the proxies in front of this service");
 
         String[] parts = value.split(SignedHeader.SEPARATOR, 2);
         for (Keys.Key key : keys.all()) {
@@ -70,11 +72,11 @@ public final class Signing {
             }
         }
         throw new IllegalArgumentException(
-                "the header Concordat-Transaction has no valid signature. The first key in the sender's "
+                "the Concordat-Transaction header has no valid signature. The first key in the sender's "
                         + Keys.VARIABLE
-                        + " must be one of this service's keys, and "
-                        + "no gateway or redirect may change the method. If a gateway has copied the header to a subrequest,"
-                        + " set this route's incoming to ignore; its writes then commit alone");
+                        + " must be one of this service's keys, and no gateway or redirect may change the method. If a "
+                        + "gateway copied the header to a subrequest, set this route's incoming to ignore; its writes "
+                        + "then commit independently");
     }
 
     /**
@@ -92,7 +94,7 @@ public final class Signing {
                 : null;
         require(
                 end == null || tickets != null,
-                "the header Concordat-Transaction is malformed: it has end without hold");
+                "the Concordat-Transaction header is malformed: the end parameter requires the hold parameter");
         return new SignedHeader(terms(content.split(";", 2)[0], parts, now), tickets, end, content, signature, key);
     }
 
@@ -105,14 +107,14 @@ public final class Signing {
                 .filter(pair -> KNOWN_PARAMETERS.contains(pair[0]))
                 .forEach(pair -> require(
                         parameters.put(pair[0], pair.length == 2 ? pair[1] : "") == null,
-                        "the header Concordat-Transaction is malformed: it repeats " + pair[0]));
+                        "the Concordat-Transaction header is malformed: it repeats " + pair[0]));
         return parameters;
     }
 
     /** Parses the run's identity and limits, and checks that the header is valid at the Unix time {@code now}. */
     private static Terms terms(String run, Map<String, String> parts, long now) {
         Matcher name = NAME.matcher(run);
-        require(name.matches(), "the header Concordat-Transaction is malformed: it must start with ID:RUN");
+        require(name.matches(), "the Concordat-Transaction header is malformed: it must start with ID:RUN");
         parameter(parts, "call", CALL);
 
         // No run lasts longer than MAX_TIMEOUT, so also reject an expiry time that lies further in the future.
@@ -121,8 +123,8 @@ public final class Signing {
         long validUntil = expires + CLOCK_SKEW;
         require(
                 validFrom <= now && now < validUntil,
-                "the header Concordat-Transaction has expired or is not valid yet. The clocks of caller and"
-                        + " service may differ by 30 s");
+                "the Concordat-Transaction header has expired or is not valid yet. The clocks of the caller and the"
+                        + " service may differ by at most 30 s");
 
         return new Terms(
                         name.group(1),
@@ -138,7 +140,7 @@ public final class Signing {
         long millis = Long.parseLong(parameter(parts, name, NUMBER));
         require(
                 millis >= 1 && millis <= Terms.MAX_TIMEOUT,
-                "the header Concordat-Transaction is malformed: its " + name + " must be 1 to 60000 ms");
+                "the Concordat-Transaction header is malformed: its " + name + " must be 1 to 60000 ms");
         return millis;
     }
 
@@ -146,7 +148,7 @@ public final class Signing {
         String value = parts.getOrDefault(name, "");
         require(
                 form.matcher(value).matches(),
-                "the header Concordat-Transaction is malformed: it needs one valid " + name);
+                "the Concordat-Transaction header is malformed: it needs one valid " + name);
         return value;
     }
 

@@ -66,7 +66,7 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
         URI next = uri.resolve(response.headers().values("Location").get(0));
         if (!uri.resolve("/").equals(next.resolve("/"))) {
             throw new IOException(
-                    "a redirect leads to another origin, which must not get the transaction's signed header; call "
+                    "a redirect leads to another origin, which must not receive the transaction's signed header; call "
                             + describe(next) + " directly");
         }
 

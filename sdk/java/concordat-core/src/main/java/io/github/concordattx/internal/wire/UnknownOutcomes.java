@@ -11,14 +11,18 @@ public final class UnknownOutcomes {
 
     /** The cluster did not report the outcome in time, but can be asked again later. */
     public static UnknownOutcome unanswered(String id, Throwable cause) {
-        return new UnknownOutcome(id, null, "the outcome is unknown; Concordat.get(id) tells it later", cause);
+        return new UnknownOutcome(
+                id,
+                null,
+                "the outcome is unknown; look it up with Concordat.get(id) before you repeat the work",
+                cause);
     }
 
     /** The database did not report the outcome of a one-phase commit. */
     public static UnknownOutcome ofOnePhase(String id, Throwable cause) {
-        String message = "its one-phase commit has failed, but the database has not reported a rollback. The cluster"
-                + " cannot tell whether it has committed, because it has no record of it; check the data before you"
-                + " repeat the work";
+        String message = "the one-phase commit returned an error, but the database did not confirm a rollback. The"
+                + " cluster cannot tell whether the transaction committed, because it keeps no record of one-phase"
+                + " commits; check the data before you repeat the work";
         return new UnknownOutcome(id, ONE_PHASE, message, cause);
     }
 

@@ -86,7 +86,7 @@ class SharedReadsTest {
     void aFailedReadFailsTheRunIfAnEarlierOneHasWritten() throws Exception {
         database.hasWritten = true;
         String receipts = serve(() -> assertThatThrownBy(() -> execute("TABLE a_view", "TABLE missing")));
-        assertThat(receipts).startsWith("failed rollback-only").contains("a read has written");
+        assertThat(receipts).startsWith("failed rollback-only").contains("a read had a side effect");
     }
 
     @Test

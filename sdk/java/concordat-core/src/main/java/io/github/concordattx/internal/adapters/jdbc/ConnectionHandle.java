@@ -107,8 +107,8 @@ public final class ConnectionHandle implements InvocationHandler {
             handle.pool.checkUseInRun(request.run);
             if (handle.isInOwnTransaction() && request.run.role != RunState.Role.TEST) {
                 throw request.run.refuse(
-                        "this connection has a local transaction from before the run, which would commit"
-                                + " alone. Begin the local transaction inside the transaction function");
+                        "this connection has a local transaction from before the run, which would commit independently."
+                                + " Begin the local transaction inside the transaction function");
             }
             session = request.open(handle);
             owner = request;

@@ -72,8 +72,8 @@ final class StatementHandle implements InvocationHandler {
             // entered or left a run, the statement would execute in the wrong transaction.
             boolean moved = !Objects.equals(handle.route(), origin) || (origin == null && !handle.owns(connection));
             if (moved) {
-                throw new SQLException("this statement was created in another transaction or outside any, and would"
-                        + " run there. Create it where you execute it");
+                throw new SQLException("this statement was created in another transaction or outside any transaction,"
+                        + " and would run there. Create it where you execute it");
             }
             if (origin == null) {
                 handle.beforeStatementOutside(sql);

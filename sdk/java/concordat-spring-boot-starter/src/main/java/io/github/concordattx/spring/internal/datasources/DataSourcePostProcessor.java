@@ -58,7 +58,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         Assert.state(
                 !ClassPath.has("org.hibernate.Session")
                         || ClassPath.has("org.hibernate.resource.transaction.spi.IsolationDelegate"),
-                "Concordat does not know this version of Hibernate; use 6.6 or 7");
+                "Concordat does not support this version of Hibernate; use 6.6 or 7");
     }
 
     /** Runs before the post-processors that add logging or tracing decorators, so that it sees the actual pool. */
@@ -88,7 +88,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         for (String name : properties.dataSources().keySet()) {
             Assert.state(
                     names.contains(name),
-                    () -> "concordat.data-sources." + name + " names no DataSource bean; there are " + names);
+                    () -> "concordat.data-sources." + name
+                            + " does not match a DataSource bean; the available beans are " + names);
         }
 
         if (MYBATIS) {
@@ -152,7 +153,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             // This overload is specific to the pool's class, so the wrapper cannot serve it.
             Assert.state(
                     !Concordat.inTransaction(),
-                    "This connection would commit alone; call getConnection() without arguments");
+                    "This connection would commit outside the transaction; call getConnection() without arguments");
             return call.proceed();
         });
     }

@@ -24,9 +24,10 @@ public final class WebFluxRefusal implements SmartInitializingSingleton {
     public void afterSingletonsInstantiated() {
         Assert.state(
                 properties.service().incoming() == Route.Incoming.IGNORE && !properties.acceptsTransactions(),
-                "a WebFlux server cannot take part in transactions, so its work would commit alone. To take part, use"
-                        + " Spring MVC: add spring-boot-starter-web, and set spring.main.web-application-type=servlet."
-                        + " In a gateway, or an application that only begins transactions, remove concordat.routes and"
-                        + " set concordat.service.incoming=ignore; the writes of its routes then commit alone");
+                "a WebFlux server cannot take part in transactions, so its work would commit independently. To take"
+                        + " part, use Spring MVC: add spring-boot-starter-web, and set"
+                        + " spring.main.web-application-type=servlet. In a gateway, or an application that only begins"
+                        + " transactions, remove concordat.routes and set concordat.service.incoming=ignore; the writes"
+                        + " of its routes then commit independently");
     }
 }

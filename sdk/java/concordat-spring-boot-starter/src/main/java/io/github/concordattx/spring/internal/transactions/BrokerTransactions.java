@@ -86,9 +86,10 @@ final class BrokerTransactions implements TransactionSynchronization {
     void refuseIfAny() {
         if (hadNewSession || hasNewSession()) {
             String message =
-                    "a JMS, AMQP or Kafka transaction would deliver its messages at the local commit, even if the"
-                            + " run rolls back. Send them from a job, as docs/guides/job-queues.md shows. If they may be"
-                            + " lost, send them from Concordat.afterCommit; with Kafka, use executeInTransaction there";
+                    "a JMS, AMQP or Kafka transaction would deliver its messages at the local commit, even if the run"
+                            + " rolls back. Send them from a job, as described in docs/guides/job-queues.md. If they"
+                            + " may be lost, send them from Concordat.afterCommit; with Kafka, use executeInTransaction"
+                            + " there";
             Concordat.setRollbackOnly(message);
             // Do not throw a TransactionException, because Spring would then skip the rollback.
             throw new IllegalStateException(message);

@@ -65,9 +65,10 @@ final class CommitHooks implements TransactionSynchronization {
         boolean cleansUp = overrides(s, "suspend") || cleanupClasses.contains(name);
         if (!isCommitHook(s) && !cleansUp && overrides(s, "afterCompletion", int.class)) {
             String message = name
-                    + ".afterCompletion would be told of a commit that has not happened yet. To wait for the global outcome,"
-                    + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations;"
-                    + " it then runs at the local commit, even if the transaction rolls back later";
+                    + ".afterCompletion would be notified of a commit that has not happened yet. To wait for the global"
+                    + " outcome, also override afterCommit. If it only cleans up, list it in"
+                    + " concordat.cleanup-synchronizations; it then runs at the local commit, even if the transaction"
+                    + " rolls back later";
             Concordat.setRollbackOnly(message);
             // Do not throw a TransactionException, because Spring would then skip the rollback.
             throw new IllegalStateException(message);

@@ -27,9 +27,9 @@ final class LeftoverJta implements BeanPostProcessor {
     public Object postProcessBeforeInitialization(Object bean, String name) {
         Assert.state(
                 jtaTypes.stream().noneMatch(type -> type.isInstance(bean)),
-                () -> "the bean " + name + " belongs to JTA, whose transactions cannot take part in Concordat's."
-                        + " Remove JTA's beans and its starter. Give each database an ordinary pool and a transaction"
-                        + " manager of its own, as docs/guides/from-jta.md shows");
+                () -> "the bean " + name + " belongs to JTA, whose transactions cannot take part in Concordat's. Remove"
+                        + " JTA's beans and its starter. Give each database an ordinary pool and a transaction manager"
+                        + " of its own, as described in docs/guides/from-jta.md");
         return bean;
     }
 }

@@ -47,8 +47,9 @@ public final class SpringHook implements FrameworkHook {
         }
         if (!testMode) {
             throw new IllegalStateException(
-                    "A Concordat transaction cannot start inside a local one, which would commit alone."
-                            + " Put @ConcordatTransaction on the outermost @Transactional method. In a test, use @ConcordatTestMode");
+                    "A Concordat transaction cannot start inside a local one, which would commit independently. Put"
+                            + " @ConcordatTransaction on the outermost @Transactional method. In a test, use"
+                            + " @ConcordatTestMode");
         }
 
         // The run is a savepoint in the test's transaction. Flush the test's fixtures before the savepoint, and the

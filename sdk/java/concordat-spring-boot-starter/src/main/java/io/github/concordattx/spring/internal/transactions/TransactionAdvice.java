@@ -131,8 +131,8 @@ public final class TransactionAdvice implements MethodInterceptor {
             throw new IllegalStateException(
                     "A @ConcordatTransaction method must finish its work before it returns, and the work of its "
                             + value.getClass().getSimpleName()
-                            + " may have committed alone. Do the work on the method's thread,"
-                            + " or submit Concordat.propagate(task) and wait for it");
+                            + " may have committed outside the transaction. Do the work on the method's thread, or"
+                            + " submit Concordat.propagate(task) and wait for it");
         }
         if (value instanceof Future<?> future) {
             future.get(); // Treat a failed future like a thrown exception.
