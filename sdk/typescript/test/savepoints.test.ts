@@ -192,6 +192,6 @@ test("a service warns of subtransactions once for each route", async (t) => {
   });
 
   for (const method of ["PUT", "PUT", "POST"]) assert.equal((await call({ method, headers: signed(method) }))[0], 200);
-  const routes = warnings().map((text) => text.split(" has ")[0]);
+  const routes = warnings().map((text) => text.split(" created ")[0]);
   assert.deepEqual(routes, ["PUT /", "POST /"]);
 });
