@@ -57,6 +57,8 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
     call = OutgoingCall.current()
     if not call:
         raise concordat.Error("the session lacks trace_configs=[calls]")
+
+    # With holds, the request may have to be resent until it reaches the right replica, so buffer its body.
     if call.holding and request.body:
         await request.update_body(await request.body.as_bytes())
 

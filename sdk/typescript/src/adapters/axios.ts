@@ -48,6 +48,8 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
     const { adapter } = config;
     config.adapter = (final) => {
       final.adapter = adapter; // restore the original, because a retry would reuse this config
+
+      // Outside a transaction, `makeCall` returns undefined, and the request is sent unchanged.
       return makeCall(() => callOf(bare, final))?.then(settle) ?? send(bare, final);
     };
     return config;
@@ -79,6 +81,7 @@ interface Result {
   error?: AxiosError;
 }
 
+/** Returns the final response, or throws the error that axios would have thrown for its status. */
 function settle({ response, error }: Result): AxiosResponse {
   if (error) throw error;
   return response;
@@ -96,6 +99,8 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
   // Setting a header to false stops axios from adding its default value.
   const suppressed = Object.fromEntries(Object.entries(headers).filter(([, value]) => value === false));
   let content: Promise<unknown> | undefined;
+
+  // The most recent request, which axios's `beforeRedirect` hook expects as an argument.
   let latest = {};
 
   return {
@@ -108,6 +113,9 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       content ??= inMemory(data);
       latest = { method, url: url.href, headers };
 
+      // `url` already includes the base URL and the parameters. `endsHold` marks the library's own OPTIONS request,
+      // which ends a transaction that the service has kept open. It is sent after the call has returned, so the call's
+      // timeout and hooks do not apply.
       const changes: AxiosRequestConfig = {
         ...latest,
         ...(endsHold && { cancelToken: undefined, timeout: 0, onDownloadProgress: undefined }),
@@ -127,8 +135,9 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       try {
         return responseOf({ response: await send(bare, config, changes) });
       } catch (thrown) {
-        // Rethrow unless axios only rejected the status. If the body of a successful response was cut off, the
-        // application sees a failed call, whose writes must not commit.
+        // axios throws for an unwanted status such as 404, but the library needs to see that response, so keep the
+        // error for `settle`. Rethrow if there is no response, or if axios failed despite an acceptable status, as when
+        // the body is cut off. The application then sees a failed call, whose writes must not commit.
         const error = thrown as AxiosError | undefined;
         if (
           !error?.response ||
@@ -149,6 +158,7 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       }
       if (!config.beforeRedirect) return true;
 
+      // Call the application's hook as axios would, and apply its changes to the next request.
       const options = { ...urlToHttpOptions(next.url), method: next.method, headers: next.headers };
       Reflect.apply(config.beforeRedirect, undefined, [
         options,

@@ -41,11 +41,15 @@ export function middleware(options: ServiceOptions = {}): Middleware {
     serve(service, req, res, handler).catch(next);
   };
 
+  // Patch Express now, so that an unsupported version fails at startup. The class to patch is private, and can be
+  // reached only through an application, so create a throwaway one.
   const probe = installedExpress()?.().use("/", handle);
   if (probe) watchErrors(probe);
   watchNestExceptions();
   if (!options.serviceName) return handle;
 
+  // Only a named service can have holds. Add a second middleware for the requests that end them, and move it from the
+  // end of the application's stack to the front.
   return onMount(handle, (app, path) => {
     app.use(path, (req, res, next) => intercept(service, req, res)?.catch(next) ?? next());
     const layers = layersOf(app);
@@ -78,6 +82,7 @@ function onMount(handle: Middleware, mounted: (app: App, path: unknown) => void)
 
 const watchedLayers = new WeakSet<object>();
 
+/** Returns the application's middleware stack. Express calls each entry a layer. */
 function layersOf(app: App): object[] {
   const layers = (app._router ?? app.router)?.stack;
   if (!layers?.length) throw unsupportedVersion("express");

@@ -23,6 +23,7 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
     const handler = () => {
       const incoming = incomingOf(request.raw);
       if (incoming?.joined) {
+        // Identify the route, so that each warning is logged once per route.
         incoming.matched = request.routeOptions.config;
         watchNestExceptions();
       }
@@ -30,6 +31,8 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
     };
     serve(service, request.raw, reply.raw, handler).catch(done);
   });
+
+  // A handler that threw must not commit its partial writes, even if an error handler responds with status 200.
   fastify.addHook("onError", (request, _reply, _error, done) => {
     incomingOf(request.raw)?.fail();
     done();

@@ -17,6 +17,7 @@ import { watchBody } from "./nodehttp/body.js";
 type Input = string | URL | Request;
 
 const MAX_REDIRECTS = 20;
+/** The key under which a Response keeps its Request from being garbage-collected. */
 const REQUEST = Symbol("request");
 
 /**
@@ -39,7 +40,11 @@ export async function fetch(input: Input, init?: RequestInit): Promise<Response>
 const originalFetch = globalThis.fetch;
 const insideGlobalFetch = new AsyncLocalStorage<boolean>();
 
-/** Calls the current global fetch, which may be a mock or a tracer. Uses the original to avoid infinite recursion. */
+/**
+ * Calls the current global fetch, so that mocks and tracers still apply. The application may have installed this
+ * library's `fetch` as the global one, directly or inside a wrapper. In that case, the original is called instead, to
+ * avoid infinite recursion.
+ */
 function send(input: Input, init?: RequestInit): Promise<Response> {
   if (globalThis.fetch === originalFetch || globalThis.fetch === fetch || insideGlobalFetch.getStore()) {
     return originalFetch(input, init);
@@ -56,6 +61,7 @@ function withoutTransaction(input: Input, init?: RequestInit): RequestInit | und
   return { ...init, headers };
 }
 
+/** Describes a fetch request in the form that `makeCall` needs. hold/call.ts documents the members. */
 function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
   let content: Promise<Blob> | undefined;
   let redirected = false;
@@ -69,11 +75,13 @@ function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
     propagatesTrace: hasSubscribers("undici:request:create"),
 
     async send({ method, url, headers, withBody, signal, closeConnection, endsHold }) {
-      // After status 421, fetch itself resends the request once. Unlike a stream, a Blob can be read twice.
+      // The body may be sent several times: by the library, and by fetch itself, which resends once after status 421.
+      // Unlike a stream, a Blob allows that.
       if (request.body) content ??= request.blob();
 
       const response = await send(url, {
         ...init,
+        // The library's own OPTIONS request, which ends a hold, gets a response that would not match the call's hash.
         ...(endsHold && { integrity: "" }),
         method,
         headers: closeConnection ? { ...headers, connection: "close" } : headers,

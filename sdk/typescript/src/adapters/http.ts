@@ -53,6 +53,7 @@ export async function serve(
   res: ServerResponse,
   handler: () => unknown,
 ): Promise<void> {
+  // A request can get here twice, for example after a router has rewritten its URL.
   const begun = incomingOf(req);
 
   // Another Service has already admitted the request, so this one's routes and keys cannot be enforced.
@@ -101,21 +102,24 @@ function headOf(req: IncomingMessage & { originalMethod?: string; originalUrl?: 
   };
 }
 
+/** Sends a reply that the library has generated in place of the handler's response. */
 async function send(
   { status, headers, body, holder }: Reply,
   req: IncomingMessage,
   res: ServerResponse,
 ): Promise<void> {
+  // `holder` names the process that has this call's hold. If it is a worker of the same server, forward the call.
   if (holder && (await passToWorker(req, res, holder))) return;
 
-  // Drain the request body first. A sender that is still writing might otherwise get a broken connection instead of
-  // this response, and would not know to resend.
+  // Statuses 421 (wrong replica) and 429 (busy) ask the sender to try again. Drain the request body first, because a
+  // sender that is still writing might otherwise get a broken connection instead of this response.
   const willBeSentAgain = status === 421 || status === 429;
   if (willBeSentAgain) await finished(req.resume()).catch(() => {});
 
   res.writeHead(status, headers).end(body);
 }
 
+/** Sets up a request and its response before the handler first sees them. */
 function attach(incoming: IncomingRequest, req: Message, res: ServerResponse): void {
   req[INCOMING] = incoming;
   hideHeader(req);

@@ -35,6 +35,8 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   const acquireConnection = client.acquireConnection.bind(client);
   const acquire = async () => {
     const connection = await acquireConnection();
+
+    // Mark the connection as belonging to a wrapped pool, so that using it inside a later transaction is rejected.
     pooledConnections.set(connection, { statements: 0 });
     return connection;
   };
@@ -45,6 +47,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
       driver: client.driver,
       size: client.pool?.max,
       acquire,
+      // A checkout has to wait if there are more waiters than connections being opened.
       exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
       release(connection, discard) {
         if (discard) {
@@ -59,6 +62,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
     options,
   );
 
+  // `joined` handles checkouts during a Concordat transaction, and leaves all others to Knex's pool.
   client.acquireConnection = () => joined.acquire() ?? withoutContext(acquire);
   client.releaseConnection = async (connection: Connection) => {
     if (!joined.release(connection)) await withoutContext(() => release(connection));
@@ -81,6 +85,7 @@ function followTransactions(client: Knex.Client, { areSavepoints = false } = {})
 
     const transaction = new OrdinaryTransaction(areSavepoints);
     const followed = (trx: Knex.Transaction) => {
+      // A transaction that is nested in this one is a savepoint.
       followTransactions(trx.client, { areSavepoints: true });
 
       // Watch for rollbacks directly, because the transaction's promise also resolves after trx.rollback().
@@ -91,6 +96,7 @@ function followTransactions(client: Knex.Client, { areSavepoints = false } = {})
         return rollBack(error);
       };
 
+      // A rejection without a rollback leaves the outcome unknown, as after a failed COMMIT, so no callback runs.
       const end = (ending?: "commit") => trackCallbacks(transaction.end(isRolledBack ? "rollback" : ending));
       trx.executionPromise.then(
         () => end("commit"),

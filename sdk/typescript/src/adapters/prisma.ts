@@ -13,6 +13,7 @@ import { wrap as wrapPool } from "./pg.js";
 import { checkVersion, unsupportedVersion } from "./versions.js";
 import { markWrapped } from "./wrapped.js";
 
+/** The internal Prisma class that collects operations into batches. */
 interface DataLoader {
   options?: object;
   request(operation: unknown): Promise<unknown>;
@@ -52,6 +53,7 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
     return followTransaction(begin.bind(this), args, !this.$connect);
   };
 
+  // Use one loader for each request in a transaction, one for outside work, and the original for everything else.
   const createLoader = (): DataLoader => Reflect.construct(original.constructor, [original.options]);
   const outsideLoader = createLoader();
   const loaders = new WeakMap<Request, DataLoader>();
@@ -65,6 +67,8 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
 
       const loader = loaders.get(store) ?? createLoader();
       loaders.set(store, loader);
+
+      // Make the end of the request wait for the operation, which may not have reached the pool yet.
       return store.turns.track(loader.request(operation));
     },
   };

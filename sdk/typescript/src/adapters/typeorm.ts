@@ -83,6 +83,7 @@ function bypassCache({ queryResultCache: cache }: DataSource): void {
 
 type EndEvent = "AfterTransactionCommit" | "AfterTransactionRollback";
 
+/** In a distributed transaction, turns a query runner's commit event into callbacks that wait for the real outcome. */
 function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void {
   const { broadcaster } = runner;
   const broadcastNow = broadcaster.broadcastAfterTransactionCommitEvent.bind(broadcaster);
@@ -92,6 +93,7 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
     if (!request) return broadcastNow(result);
 
     // TypeORM also fires this event when a savepoint is released, although the outer transaction may still roll back.
+    // In that case, tie the callback to the open local transactions (`openScopes`), whose rollback then cancels it.
     const { data, isTransactionActive: isSavepoint } = runner;
     const later = (event: EndEvent) => () => broadcastLater(dataSource, runner, data, event);
 

@@ -51,13 +51,17 @@ export interface OnePhase {
  * Methods that send SQL must not run concurrently.
  */
 export class Branch implements BranchState {
+  /** The database-specific SQL for beginning, preparing and ending this branch. */
   readonly protocol: Protocol;
   connection?: EventEmitter;
   state: "new" | "running" | "prepared" | "ended" = "new";
   receipt = "";
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   qualifier = "";
-  /** The Unix time in milliseconds until which the service polls for the outcome, or 0. Set before the prepare. */
+  /**
+   * A service with afterCommit callbacks polls the database for the branch's outcome. This is the Unix time, in
+   * milliseconds, until which the database must remember that outcome, or 0 if the service does not poll.
+   */
   watchedUntil = 0;
   /** Whether the prepare has been sent, even if it then failed. */
   mayBePrepared = false;
@@ -97,8 +101,11 @@ export class Branch implements BranchState {
 
   /** An earlier local transaction or call chose the isolation level, which may be weaker than the session's default. */
   #isolationIsLocal = false;
+  /** The library's statements that are queued to be sent before the next query. */
   #deferred: string[] = [];
+  /** Rejects the query in progress. `sever` needs this, because a driver may never settle it after a close. */
   #rejectQuery?: (error: unknown) => void;
+  /** Whether work passed to `interruptible` is running. */
   #inStatement = false;
 
   /** A `held` branch stays open between calls. `dialect` is the pool's dialect, except in test mode. */
@@ -159,6 +166,7 @@ export class Branch implements BranchState {
     }
   }
 
+  /** Takes a connection from the pool, waiting at most `timeout` ms. */
   async acquire(timeout: number, signal?: AbortSignal): Promise<void> {
     const acquired = this.pool.acquire();
     try {
@@ -175,14 +183,16 @@ export class Branch implements BranchState {
    * Decides whether a successful branch's connection may return to the pool, or must be closed because of leftover
    * session state such as a role.
    *
-   * The application is trusted to have reset the session before releasing a connection. `hasChangedState` means that it
-   * changed the session through a connection that it has not released, and now has no chance to reset it. In a held
-   * branch, any change rules out reuse, because the reset may have been undone when a call was rolled back.
+   * If the application ran SET ROLE and later released its connection, it is trusted to have reset the role, as with
+   * any pool. `hasChangedState` means that it changed the session but never released the connection, and now has no
+   * chance to clean up. In a held branch, any change rules out reuse, because rolling back a call may have undone the
+   * reset.
    */
   noteEndOfWork(hasChangedState: boolean): void {
     if (!this.held) this.dirtySession = hasChangedState;
   }
 
+  /** Returns the connection to its pool, or closes it if it is broken or has leftover session state. */
   release(broken = false): void {
     const { connection } = this;
     const discard = broken || this.dirtySession;
@@ -209,6 +219,7 @@ export class Branch implements BranchState {
     const { scope } = this;
 
     setTimeout(() => {
+      // A different scope means that a held branch has moved on to the next call, which must not be interrupted.
       if (!this.#inStatement || this.scope !== scope) return;
       this.sever(this.scope.signal.reason);
 
@@ -290,6 +301,7 @@ export class Branch implements BranchState {
     try {
       return await this.#sendAll(all);
     } catch (error) {
+      // PostgreSQL may reject a pool's first attempt to begin a branch, and ask for settings to be saved first.
       const corrected = this.protocol.beginAgain?.(error, all);
       if (!corrected) throw error;
       return this.#sendAll(corrected);
@@ -335,7 +347,11 @@ export class Branch implements BranchState {
     this.qualifier = qualifier;
   }
 
-  /** Begins the branch if necessary. Fails the run if the branch's isolation level is weaker than `wanted`. */
+  /**
+   * Begins the branch if necessary. Fails the run if the branch's isolation level is weaker than `wanted`, because the
+   * level cannot change once the transaction has begun. "default" asks for the session's default level, and undefined
+   * accepts any level.
+   */
   async ensureRunning(wanted?: IsolationLevel | "default"): Promise<void> {
     if (this.lost) throw this.lost;
     const { scope } = this;
@@ -351,6 +367,7 @@ export class Branch implements BranchState {
       });
     }
 
+    // If an earlier local transaction chose the level, it may be weaker than the default that this one expects.
     if (wanted === "default" && this.#isolationIsLocal) {
       this.#isolationIsLocal = false;
       level = await this.#defaultIsolation();

@@ -53,16 +53,20 @@ export interface Dialect {
   protocol(branch: BranchState): Protocol;
 }
 
-/** The part of a branch that a Protocol may use. The members are documented in the Branch class. */
+/** The part of a branch that a Protocol may use. The Branch class documents the members in full. */
 export interface BranchState {
   readonly pool: object;
   readonly connection?: object;
+  /** The options, deadline and failure status of the current request. */
   readonly scope: BranchScope;
+  /** Whether the branch stays open between calls. If so, `depth` is the number of calls so far. */
   readonly held: boolean;
   readonly depth: number;
   readonly beginArguments: string;
   readonly receipt: string;
+  /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   readonly qualifier: string;
+  /** The Unix time in milliseconds until which the service will poll for the outcome, or 0. */
   readonly watchedUntil: number;
   readonly modifiedRows: boolean;
   readonly writeStatements: number;
@@ -71,8 +75,11 @@ export interface BranchState {
 
   setReceipt(receipt: string): void;
   setCallSavepoint(): void;
+  /** Queues statements to be sent before the next query. */
   defer(...statements: string[]): void;
+  /** Sends the queued statements and then these, and returns the last result. */
   sql(...statements: string[]): Promise<string>;
+  /** Like `sql`, but an error also makes the branch unusable. */
   step(...statements: string[]): Promise<string>;
   writeCounters(): Promise<string>;
   hasWrittenSince(counters?: string): Promise<boolean>;
@@ -107,7 +114,10 @@ export interface Protocol {
   cleanUp?(): Promise<void>;
   /** Commits or rolls back after the prepare. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
-  /** Returns "prepared", "committed", "absent", "expired" or "unknown". */
+  /**
+   * Looks up what became of the prepared branch: "prepared", "committed", "absent" (rolled back), "expired" (too old to
+   * tell) or "unknown" (ask again).
+   */
   outcome?(): Promise<string>;
   /** Ends one call on a held branch, so that the next call does not inherit its settings. */
   endCall?(): Promise<void>;
@@ -149,7 +159,8 @@ export interface SharedSavepoints {
   /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
   branchHasWritten(): Promise<boolean>;
   /**
-   * Returns any statements needed to check settings when the savepoint ends. `isShared` means several reads used it.
+   * Returns the statements that deal with any setting that the reads changed, for example through a view. `isShared`
+   * means that several reads used the savepoint.
    */
   endOfReads(isShared: boolean): string[];
 }

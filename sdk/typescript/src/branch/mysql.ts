@@ -48,6 +48,7 @@ export const MYSQL: Dialect = {
     "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */" +
     " /*!80000 performance_schema.session_status */" +
     " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1",
+  // A branch's session holds a named lock that matches its qualifier, so IS_USED_LOCK returns the id to kill.
   kill: (qualifier) => `KILL IS_USED_LOCK('${qualifier}')`,
 
   irreversibleChangeAdvice:
@@ -55,7 +56,10 @@ export const MYSQL: Dialect = {
   protocol: (branch) => new MysqlProtocol(branch),
 };
 
-/** Sends the SQL for one branch. The Protocol interface in dialect.ts documents the methods. */
+/**
+ * Sends the SQL for one branch. The Protocol interface in dialect.ts documents the methods. Both `branch.sql` and
+ * `branch.step` send statements, but an error in `step` also makes the branch unusable.
+ */
 class MysqlProtocol implements Protocol {
   /** The write counters before the branch's first statement. They reveal a SELECT that writes through a function. */
   #counters?: string;
@@ -64,6 +68,7 @@ class MysqlProtocol implements Protocol {
 
   constructor(private readonly branch: BranchState) {}
 
+  /** The XA transaction id: the run's name, and the qualifier that distinguishes this branch within the run. */
   get #xid(): string {
     return `'${this.branch.scope.run}','${this.branch.qualifier}'`;
   }
@@ -100,6 +105,7 @@ class MysqlProtocol implements Protocol {
     if (branch.held) branch.setCallSavepoint();
   }
 
+  /** Takes a baseline of the write counters before a request's first read, unless it has obviously written already. */
   async beforeRead(): Promise<void> {
     const { branch } = this;
     if (branch.seemsWritten || this.#callCounters.has(branch.scope)) return;
@@ -109,6 +115,7 @@ class MysqlProtocol implements Protocol {
     this.#counters ??= counters;
   }
 
+  /** Resets the session's user variables, such as a tenant set by a trigger, before the next call in a hold. */
   async endCall(): Promise<void> {
     await this.branch.step(this.#call("end_call()"));
   }
@@ -143,6 +150,8 @@ class MysqlProtocol implements Protocol {
 
   async rollBack(): Promise<void> {
     const { branch } = this;
+
+    // Without a receipt, begin_branch has failed, so XA START was never sent.
     if (!branch.receipt) return;
 
     await branch.sql(`XA END ${this.#xid}`).catch(() => {}); // fails after a deadlock

@@ -10,6 +10,8 @@ import { canFollowCommit, reportsRollback } from "./sql-error.js";
 /**
  * Commits the branch instead of preparing it. Throws only if the branch definitely did not commit. Otherwise the
  * outcome is in `branch.onePhase`, which stays unset if the branch only read.
+ *
+ * `hasChangedState` means that the application has left session state behind, so the connection cannot be reused.
  */
 export async function commitOnePhase(branch: Branch, hasChangedState: boolean): Promise<void> {
   if (await endIfOnlyRead(branch, false, hasChangedState)) return;
@@ -37,7 +39,9 @@ async function endFailedCommit(branch: Branch, cause: unknown): Promise<void> {
   branch.onePhase = { outcome: "unknown", cause };
   await close(branch);
 
-  // The error alone does not prove a rollback, because a crashing server can send any error code.
+  // Most errors do not prove a rollback, because a crashing server can send any error code. The rollback is certain in
+  // two cases: the error is of a kind that never follows a successful commit and our own ROLLBACK then succeeded, or
+  // MariaDB or MySQL explicitly reported a rollback.
   const isConfirmed = branch.rolledBack && !canFollowCommit(cause);
   if (!isConfirmed && !reportsRollback(cause)) return;
 

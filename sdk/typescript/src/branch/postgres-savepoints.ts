@@ -11,12 +11,13 @@ const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
 
 /** Detects writes and restores settings in one branch. The interfaces in dialect.ts document the methods. */
 export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
+  /** This class also implements the optional operations that let consecutive SELECTs share a savepoint. */
   readonly shared = this;
 
   /**
    * Whether the routines that check and restore settings must be called. Most branches change no settings, and skip
-   * them. This is true from the start if the database lists settings to track, and otherwise from the first
-   * `saveSettings` until the branch ends.
+   * them. This becomes true at the first `saveSettings`. It is true from the start if an administrator has listed
+   * settings that stored functions change, because such changes do not show in the SQL text.
    */
   tracksSettings = false;
 
@@ -63,14 +64,17 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   endOfReads(isShared: boolean): string[] {
     if (!this.tracksSettings) return [];
 
-    // In a shared savepoint, later reads would already have inherited a changed setting, so check instead of restoring.
+    // A SELECT can change a setting through a view. After a single read, the setting is simply restored. If several
+    // reads shared the savepoint, the later ones have already seen the change, so end_shared_reads fails instead.
     return [isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS];
   }
 
+  /** Sets aside the current local transaction's settings while another one runs. Returns them for `resumeSettings`. */
   async suspendSettings(): Promise<string> {
     return this.tracksSettings ? this.branch.step(SUSPEND_SETTINGS) : "";
   }
 
+  /** Like `suspendSettings`, but inside a temporary savepoint, whose rollback brings the settings back. */
   hideSettings(): void {
     if (this.tracksSettings) this.branch.defer(SUSPEND_SETTINGS);
   }

@@ -45,7 +45,10 @@ export const POSTGRES: Dialect = {
 interface PoolCache {
   /** The database's participant name, or "" until it has been queried. */
   participant: string;
-  /** Whether the table concordat.setting lists settings to track. Assumed false until begin_branch says otherwise. */
+  /**
+   * Whether an administrator has listed settings that stored functions may change, such as a tenant id. Every branch
+   * must then monitor them. Assumed false until begin_branch says otherwise.
+   */
   listsSettings: boolean;
   /**
    * The last receipt issued on each connection, from which the next one can be derived. A restart or failover
@@ -148,6 +151,7 @@ class PostgresProtocol implements Protocol {
     return this.savepoints.callHasWritten();
   }
 
+  /** Restores the session's settings after a call in a hold, so that the next call does not inherit them. */
   async endCall(): Promise<void> {
     if (this.savepoints.tracksSettings) this.branch.defer("CALL concordat.end_call()");
   }

@@ -14,21 +14,26 @@ import { cleanUp, close, watchLeft } from "./settle.js";
  */
 export async function prepare(branch: Branch, watched: boolean, hasChangedState: boolean): Promise<void> {
   const { serializable } = branch.scope;
+
+  // A service learns when to run its callbacks by polling this branch, so the branch must exist even if it is empty.
   if (watched) await branch.ensureRunning();
   if (await endIfOnlyRead(branch, watched || serializable, hasChangedState)) return;
 
+  // Tell the database how long to remember the outcome.
   if (watched) branch.watchedUntil = Date.now() + Math.ceil(watchLeft(branch));
   try {
     await branch.protocol.prepare();
   } catch (cause) {
     const error = branch.explain(cause, "prepare");
 
-    // Roll back right away. Another branch's validation may be waiting for a run that this branch blocks.
+    // Release this branch's locks without waiting for the other branches. A serializable prepare can wait for a
+    // concurrent transaction, and that transaction may in turn be waiting for this branch.
     if (serializable) await close(branch);
     throw error;
   }
 
-  // Keep the connection for the caller's commit. Every other pooled connection might be waiting for our locks.
+  // Do not release the connection yet. A caller needs one to commit the branch, and might not get another, because the
+  // rest of the pool could be waiting for this branch's locks.
   branch.state = "prepared";
   branch.noteEndOfWork(hasChangedState);
 }
@@ -53,8 +58,8 @@ export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasCha
   branch.noteEndOfWork(hasChangedState);
   await cleanUp(branch);
 
-  // Once the branch ends, its isolation level no longer guards against lost updates, which the rest of the run must be
-  // told (see reads.ts). A held branch is exempt, because it ends only after the run's last call.
+  // The branch's isolation level no longer guards its reads, so a write by a later call could lose an update. Record
+  // the database, so that such a write fails (see reads.ts). A held branch ends only after the run's last call.
   if (!branch.held) await noteProtectedReads(branch);
   branch.release();
   return true;

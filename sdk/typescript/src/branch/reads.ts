@@ -18,13 +18,15 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
   if (!mayBeProtected || !writeMayFollow || branch.independent) return;
 
   try {
-    // The reads matter even if the connection was lost, so ask on a new one. The query gets its own time limit, because
-    // an expired limit may be what closed the first connection.
+    // Ask the database, which knows the session's default level, and returns its participant names if the level
+    // prevents lost updates. Use a new connection if the branch has lost its own. `limit(0, …)` starts a fresh default
+    // time limit, because an expired one may be what closed that connection.
     if (!branch.connection) await branch.acquire(1000);
     const list =
       (await branch.limit(0, async () => branch.protocol.protectedReads?.(level ? `'${level}'` : "NULL"))) ?? "";
     for (const participant of list.split("+").filter(isParticipant)) protectedReads.add(participant);
   } catch (cause) {
+    // Without an answer, a later write could lose an update unnoticed, so fail the run and close the connection.
     if (branch.lost) failures.failConflict("other", branch.lost);
     else failures.fail("rollback-only", "the isolation level of the request's reads is unknown", { cause });
     branch.sever(cause);

@@ -37,11 +37,13 @@ export async function cleanUp(branch: Branch): Promise<void> {
   try {
     await branch.protocol.cleanUp?.();
   } catch (cause) {
+    // In MariaDB and MySQL, the cleanup fails if a function or trigger has left a session lock behind.
     if (isRefusedLock(cause)) branch.scope.failures.failSessionLock();
     branch.sever(cause);
   }
 }
 
+/** Records this database's name as the source of the failure, for the report to the cluster. */
 async function noteFailedParticipant(branch: Branch): Promise<void> {
   const name = branch.pool.participant ?? (await branch.protocol.participant?.().catch(() => ""));
   if (name && isParticipant(name)) branch.scope.failures.participant ??= name;
@@ -55,6 +57,7 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
   try {
     await branch.protocol.settle(verb);
   } catch (error) {
+    // If the branch no longer exists, the agent may have committed it first, which counts as success.
     if (!isSettledByAgent(error) || (await branch.protocol.outcome?.()) !== "committed") throw error;
   } finally {
     branch.release();

@@ -18,6 +18,8 @@ interface DriverError {
 /** Returns a server error's SQLSTATE and, for MariaDB and MySQL, its error number. */
 function codes(error: unknown): { state?: string; errno?: number } {
   const { sqlState, errno, severity, code } = (error ?? {}) as DriverError;
+
+  // mysql2 has `sqlState`. pg uses `code` for both SQLSTATEs and network errors, but only the former have a `severity`.
   return sqlState ? { state: sqlState, errno } : { state: severity && code };
 }
 
@@ -42,6 +44,8 @@ export function conflictOf(error: unknown): ConflictKind | undefined {
 /** Reports whether the session may be gone: the error is the driver's own, or the database has ended the session. */
 function endsSession(error: unknown): boolean {
   const { state, errno } = codes(error);
+
+  // These codes stand for connection errors, server shutdowns, killed sessions and idle timeouts.
   return !state || /^(08|57P|25P03)/.test(state) || errno === 1927 || errno === 4031;
 }
 
@@ -55,6 +59,7 @@ export function isDisconnection(error: unknown): boolean {
  * cancellation that arrives during the commit if it then logs the statement's duration.
  */
 export function canFollowCommit(error: unknown): boolean {
+  // The SQLSTATE classes are insufficient resources, operator intervention, system error and internal error.
   return endsSession(error) || /^(53|57|58|XX)/.test(codes(error).state ?? "");
 }
 
@@ -138,11 +143,13 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const { failures, signal } = scope;
   const { state = "", errno } = codes(cause);
 
+  // First, the errors that a retry may resolve. 53200 here means that max_prepared_transactions has been reached.
   const noSlotToPrepare = state === "53200" && step === "prepare";
   const lostHold = hasEarlierCalls && isDisconnection(cause) && !signal.aborted;
   const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "other" : conflictOf(cause);
   if (conflict) return failures.failConflict(conflict, cause);
 
+  // Next, the errors from Concordat's routines. YC002 means that the database cannot take part right now.
   failures.unavailable ||= state === "YC002";
   if (isSecondCall(cause)) {
     const participant = /participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "";
@@ -154,8 +161,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
-  // A standby refuses to begin a serializable branch, and a read-only session refuses to prepare one. The database's
-  // error is omitted, because PostgreSQL's hint recommends a weaker isolation level.
+  // A standby refuses to begin a serializable branch (0A000, "feature not supported"), and a read-only session refuses
+  // to prepare one. The database's error is omitted, because PostgreSQL's hint recommends a weaker isolation level.
   const isReadOnly = (step === "use" && state === "0A000") || (step === "prepare" && isRefusedWrite(cause));
   if (scope.serializable && isReadOnly) {
     return failures.fail(
@@ -174,10 +181,13 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
       "release session locks before the request ends, and move the others out of the transaction";
     return failures.fail("rollback-only", `${message}: ${messageOf(cause)}`, { cause });
   }
+
+  // The application tried to commit (YC003), an error aborted the transaction (25P02), or the connection failed.
   if (step !== "use" && ["YC003", "25P02", ""].includes(state)) {
     return failures.fail("rollback-only", `the branch was lost before its ${step}`, { cause });
   }
 
+  // A schema or routine is missing or inaccessible. MariaDB and MySQL also use 1305 for an unknown savepoint.
   const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;
   const problem =
     isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")

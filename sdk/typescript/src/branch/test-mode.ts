@@ -21,6 +21,7 @@ export function testDialect(real: Dialect): Dialect {
 /** Runs a branch as an ordinary transaction, or as a savepoint in the test's transaction. Needs no stored routines. */
 class TestProtocol implements Protocol {
   readonly savepoints?: PlainSavepoints;
+  /** Whether the branch is a savepoint inside a transaction that the test has opened. */
   #nested = false;
 
   constructor(
@@ -66,7 +67,10 @@ class TestProtocol implements Protocol {
   }
 }
 
-/** Emulates the stored routines in plain SQL. Unlike them, it cannot detect settings changed by stored functions. */
+/**
+ * Keeps one local transaction's SET LOCAL from leaking into the next, using plain SQL in place of the stored routines.
+ * Unlike those, it cannot detect settings changed by stored functions. dialect.ts documents the methods.
+ */
 class PlainSavepoints implements SavepointRoutines {
   /** For each setting, a statement that restores the value that it has outside local transactions. */
   readonly #originals = new Map<string, string>();
@@ -76,7 +80,11 @@ class PlainSavepoints implements SavepointRoutines {
     private readonly isNested: () => boolean,
   ) {}
 
-  /** Counts transaction id locks: the transaction and each open savepoint acquire one when they first write. */
+  /**
+   * Reports whether the current local transaction has written. PostgreSQL gives the transaction and each open savepoint
+   * a transaction id lock when they first write. The real transaction accounts for one, and the branch's savepoint in a
+   * test's transaction for another. Any further lock belongs to the local transaction.
+   */
   async hasWritten(): Promise<boolean> {
     const locks = await this.branch.step(
       `SELECT pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_locks
@@ -107,6 +115,7 @@ class PlainSavepoints implements SavepointRoutines {
     this.branch.defer(...this.#originals.values());
   }
 
+  /** Restores the original settings, and returns the SQL with which `resumeSettings` reapplies the current ones. */
   async suspendSettings(): Promise<string> {
     let state = "";
     for (const [name, original] of this.#originals) {

@@ -95,6 +95,7 @@ export class Client {
       return this.#execute(work, { ...options, label, onlyPayloads: false });
     }
 
+    // A transaction is already active, so join it. Reject any option that only the outermost function can set.
     request.checkOpen();
     const { id, signal } = request;
     try {

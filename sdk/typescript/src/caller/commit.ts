@@ -17,6 +17,7 @@ import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
 import type { Report } from "./report.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
 
+/** The Coordinator that uses a real cluster. `begin` waits for a leader, and returns the object that ends the run. */
 export class ClusterCoordinator implements Coordinator {
   readonly role = "caller";
 
@@ -39,6 +40,10 @@ export class ClusterCoordinator implements Coordinator {
   }
 }
 
+/**
+ * Obtains the cluster's decision for one run. `status` is the cluster's status from just before the run. Its log index
+ * is sent as `since`, which lets the cluster tell a very late duplicate request from a new transaction.
+ */
 class ClusterDecision implements Decision {
   readonly id: string;
 
@@ -51,7 +56,10 @@ class ClusterDecision implements Decision {
     this.id = plan.id ?? (status.id_prefix ?? "") + randomName(20);
   }
 
-  /** Throws if an application-chosen id is in use. `submit` skips this: the cluster recognizes repeated payloads. */
+  /**
+   * If the application chose the id as an idempotency key, throws if another transaction has used it, first waiting for
+   * that transaction's outcome. `Client.submit` needs no such check, because the cluster recognizes repeated payloads.
+   */
   async checkChosenId(): Promise<void> {
     const { id, plan, signal } = this;
     if (plan.id === undefined || plan.onlyPayloads) return;
@@ -64,6 +72,7 @@ class ClusterDecision implements Decision {
         {},
       );
       if (answer instanceof TryError) {
+        // The other transaction with this id may have committed, so the error must not suggest a rollback.
         const wasUndecided = n > 0;
         throw answer.as(wasUndecided || answer.mayHaveCommitted ? "unknown-outcome" : "cluster", id);
       }
@@ -132,6 +141,7 @@ class ClusterDecision implements Decision {
     return resultOf(id, answer);
   }
 
+  /** Sends the Submit, and applies the decision to the caller's own branches. Returns only if the run committed. */
   async #submit(request: Request, body: Submission): Promise<Answer> {
     const { cluster, id } = this;
     // If the Submit has to be resent, release the connections, which the rest of the application may need.
@@ -168,7 +178,9 @@ class ClusterDecision implements Decision {
       throw error;
     }
 
-    // A proxy may have duplicated the Submit, so roll back only if the Release confirms the abort.
+    // Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the cluster
+    // to roll the run back, and act on the outcome that it reports. Without one, the outcome is unknown if any
+    // transmission went `unanswered`.
     const outcome = body.run ? await this.#release(request) : undefined;
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
@@ -177,7 +189,8 @@ class ClusterDecision implements Decision {
 
     if (failure.action !== "RETRY") throw error;
 
-    // Another call may have committed the chosen id. The application must learn that even if no retry is left.
+    // The cluster says that a new run may succeed, so fetch a fresh status for it. It may also have refused this run
+    // because a concurrent invocation committed the same id, which the application must learn even if no retry is left.
     this.cluster.forget(this.status);
     await request.close();
     await this.checkChosenId();
@@ -194,8 +207,9 @@ class ClusterDecision implements Decision {
     );
     if (answer && unsettled.length === 0) return answer;
 
-    // Send the Submit again, because it waits until the agents have committed every branch in `receipts`. Any branch
-    // that the caller failed to commit itself moves to that list.
+    // The application's next read should see the commit. Sending the Submit again has no further effect, but waits
+    // until the agents have committed every branch in `receipts`. If the caller failed to commit its own branches, they
+    // move to that list.
     const again =
       unsettled.length > 0 ? { ...body, receipts: [...body.receipts, ...unsettled], own_receipts: [] } : body;
     const second = await within(TRY_TIMEOUT, this.signal, (signal) =>
@@ -203,6 +217,7 @@ class ClusterDecision implements Decision {
     );
     if (!(second instanceof TryError) && second.outcome === "COMMIT") return second;
 
+    // The run has committed regardless. Report every participant that may not have applied the commit as pending.
     const others = [...body.receipts.map(participantOf), ...body.branches.map((branch) => branch.participant)];
     return { ...answer, pending: [...(answer ? (answer.pending ?? []) : others), ...unsettled.map(participantOf)] };
   }

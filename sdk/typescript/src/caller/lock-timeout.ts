@@ -15,6 +15,9 @@ export interface LockTimeout {
  * The timeout must be long enough to get through the lock queue of a contended row. But it is also the only way to
  * break a deadlock across databases, which no single database can detect. Every timeout has jitter, so that one side of
  * a deadlock times out first and the other survives.
+ *
+ * A run that can be retried normally waits for about a second. If that wait times out, a deadlock is likely, and
+ * transactions with the same name temporarily wait only about 10 ms. A run that cannot be retried waits much longer.
  */
 export class LockTimeouts {
   /** The names of transactions suspected of deadlocking, with the timers that expire those entries. */

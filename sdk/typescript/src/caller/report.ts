@@ -48,6 +48,8 @@ const CONFLICTS: Record<ConflictKind, string> = {
 /** Returns the failure code to report for a run that failed before it asked the cluster to commit. */
 export function failureOf({ failures, signal }: Request, error: unknown): string {
   const { conflict = "other", unavailable } = failures;
+
+  // A failure that the library recorded, such as a deadlock, takes precedence over the function's own error.
   const failure = failures.overriding(error);
   if (failure?.kind === "conflict") return CONFLICTS[conflict];
   if (failure?.kind === "rollback-only" && unavailable) return "UNAVAILABLE";

@@ -12,6 +12,7 @@ import { type History, Run, type Shared } from "./run.js";
 import { type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
 export const DEFAULT_DEADLINE = 30_000;
+/** The longest delay that setTimeout supports, in milliseconds. */
 export const MAX_DEADLINE = 2 ** 31 - 1;
 /** The milliseconds that the default deadline reserves for the commit, after a run that used its whole timeout. */
 const COMMIT_ALLOWANCE = 5000;
@@ -24,7 +25,7 @@ export class Transaction<T> {
   readonly #deadline: number;
   readonly #maxRetries: number;
   #retries = 0;
-  /** The latest run, and the number of runs before it. */
+  /** The object that commits or rolls back the latest run, and the number of runs before it. */
   #latest?: { decision: Decision; retries: number };
   readonly #history: History = { failure: {}, repeatedCalls: 0, calls: [] };
 
@@ -85,6 +86,8 @@ export class Transaction<T> {
   /** Tells the cluster why the transaction rolled back, unless the cluster may have logged an outcome itself. */
   async #reportRollback(error: unknown): Promise<void> {
     const decision = this.#latest?.decision;
+
+    // An error with another id came from a different transaction, which the function may have started itself.
     const isOwn = error instanceof ConcordatError && error.id === decision?.id;
     const mayBeLogged = isOwn && ["aborted", "already-committed", "unknown-outcome"].includes(error.kind);
     if (mayBeLogged || this.options.onlyPayloads) return;
@@ -138,6 +141,7 @@ export class Transaction<T> {
     throw cause;
   }
 
+  /** Waits until the cluster has a leader, and then executes one run. */
   async #run(signal: AbortSignal): Promise<Result & { value: T }> {
     const { client, options, work } = this;
     const decision = await client.coordinator.begin(options, signal);

@@ -96,6 +96,7 @@ export class Run<T> {
       const failure = failureOf(request, error);
       if (failure === "LOCK_TIMEOUT") lockTimeout.exceeded?.();
 
+      // Give running statements a moment to finish, because interrupting one closes its connection.
       await request.drainBriefly();
       await decision.rollBack(request);
       this.history.failure = { failure, participant: request.failure?.participant ?? request.failures.participant };
@@ -125,6 +126,7 @@ export class Run<T> {
     try {
       return await decision.commit(request, report());
     } catch (thrown) {
+      // Classify the error for the diagnostic report.
       const { kind, reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
       const failure = kind === "conflict" || reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
       this.history.failure = request.onePhase
@@ -149,6 +151,7 @@ export class Run<T> {
       const running = enter(request, async () => await work({ id, signal }));
       const value = await race(running, signal);
 
+      // Wait for statements that the function did not await, check that the work may commit, and prepare it.
       await request.turns.drain();
       await request.endWork();
       await request.prepare();
@@ -180,7 +183,8 @@ export class Run<T> {
     const reported = error === failure ? failure : new ConcordatError(kind, message, { id, participant, cause: error });
     if (kind === "conflict") return new Retry(reported);
 
-    // If the run knows of no earlier call to that participant, a proxy probably sent the same call twice.
+    // A `second-call` failure means that the run already had a branch in that database. If no response has mentioned
+    // such a branch, a proxy probably delivered the same call twice, and a new run may succeed.
     const known = [...[...receipts].map(participantOf), ...protectedReads];
     const repeatedByProxy = kind === "second-call" && !known.includes(participant ?? "");
     return repeatedByProxy && this.history.repeatedCalls++ < MAX_REPEATED_CALLS ? new Retry(reported) : reported;

@@ -12,6 +12,7 @@ import { type Status, statusAt } from "./nodes.js";
 import { type Transport, TryError } from "./try.js";
 
 export const TRY_TIMEOUT = 5000;
+/** The maximum age of the cached Status when a run starts, in milliseconds. */
 const STATUS_AGE = 10_000;
 
 /** The response to a Submit, a Release or a Get. */
@@ -43,6 +44,7 @@ export class Cluster {
    */
   readonly unanswered = new Set<Promise<unknown>>();
   #status?: Status;
+  /** The search for a node that is in progress, if any. */
   #search?: Promise<Status | TryError>;
   #failedNode?: string;
   readonly #detector: FailureDetector;
@@ -66,15 +68,21 @@ export class Cluster {
   #ask(): Promise<Status | TryError> {
     const failed = this.#failedNode;
     let best: Status | undefined;
+
+    // Status 400 makes this placeholder count as `permanent`, so that the first real error replaces it.
     let error = new TryError("no node responded", 400);
     return new Promise((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {
         const status = await statusAt(this.transport, node);
         if (status instanceof TryError) {
+          // Report a permanent error, such as a bad certificate, only if every node has one. Among temporary errors,
+          // prefer an HTTP response to a network failure.
           if (error.permanent || (status.status && !status.permanent)) error = status;
         } else if (status.ready && node !== failed) {
+          // Only the leader is `ready`.
           resolve(status);
         } else if (!best || best.node === failed) {
+          // Any other node can forward requests to the leader, so keep it as a fallback.
           best = status;
           setTimeout(() => resolve(best ?? error), 100); // a node that hangs must not delay every run
         }
@@ -146,7 +154,8 @@ export class Cluster {
       if (now instanceof TryError) {
         error = now;
       } else {
-        // Keep the original cluster id, so that a node of a different cluster rejects the request.
+        // Adopt the new timeline if the cluster has been restored, but keep the original cluster id, so that a node of
+        // an unrelated cluster rejects the request.
         if (now.cluster_id === status.cluster_id) timeline = now.timeline;
         const url = `${now.node}/v1/transactions${path}`;
         const cluster = `${status.cluster_id}/${timeline}`;

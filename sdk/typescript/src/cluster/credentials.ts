@@ -27,6 +27,8 @@ export interface ClusterOptions {
 export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
   const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
   if (credentials) {
+    // `texts` is [certificate, key, CAs] for a directory. A single file contains all three, and its first certificate
+    // is the client's own.
     const files = statSync(credentials).isDirectory() ? ["tls.crt", "tls.key", "ca.crt"] : [""];
     const texts = files.map((file) => readFileSync(join(credentials, file), "utf8"));
     const certificates = texts[0]?.match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g) ?? [];
@@ -43,6 +45,7 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
  * certificates from the same CA.
  */
 function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
+  // Concordat's certificates name their owner as spiffe://DOMAIN/ROLE/NAME. Look for any role other than "node".
   const [uri] = /URI:"?spiffe:\/\/[^/]*\/(?!node\/)[^,]*/.exec(certificate.subjectaltname ?? "") ?? [];
   if (uri)
     return Object.assign(new Error(`the server is not a node: its certificate names ${uri}`), { code: "CERT_ROLE" });

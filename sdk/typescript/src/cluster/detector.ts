@@ -4,6 +4,9 @@
 // transaction holds its locks. Slowness alone does not prove a failure, however, because a commit request may be
 // waiting for a participant's vote. While a request is slow, the detector therefore polls every node for its Status,
 // which names the current leader. See "Following a failover" in docs/design/libraries/cluster.md.
+//
+// The request is abandoned, so that the client can resend it elsewhere, if another node has become the leader, or if
+// its node has stopped responding while others still do.
 
 import { withAlarm } from "../support/time.js";
 import { type Status, statusAt } from "./nodes.js";
@@ -33,6 +36,8 @@ export class FailureDetector {
   /** Calls `send` with a signal that also aborts if the request should be resent to another node. */
   async watch<T>(status: Status, signal: AbortSignal, send: (signal: AbortSignal) => Promise<T>): Promise<T> {
     let leave: (() => void) | undefined;
+
+    // Called only if the request is still waiting after SLOW_AFTER.
     const join = (controller: AbortController) => {
       const slowTry = { status, controller };
       this.#waiting.add(slowTry);
@@ -61,6 +66,8 @@ export class FailureDetector {
     for (const node of this.transport.nodes) {
       const unanswered = (this.#unanswered.get(node) ?? 0) + 1;
       this.#unanswered.set(node, unanswered);
+
+      // The idle connections may all lead to a dead machine, so make the next probe reconnect.
       if (unanswered === SILENT_AFTER) this.transport.closeIdleConnections();
       void statusAt(this.transport, node).then((news) => this.#learn(node, news));
     }

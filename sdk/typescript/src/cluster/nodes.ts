@@ -10,6 +10,7 @@ export interface Status {
   id_prefix?: string;
   leader?: string;
   term?: string;
+  /** Whether the responding node is itself the leader. */
   ready?: boolean;
   cluster_id: string;
   /** A random id that changes when the cluster is restored from a backup or recovered. */

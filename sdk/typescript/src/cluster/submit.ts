@@ -25,7 +25,10 @@ export interface Submission {
   branches: Payload[];
 }
 
-/** Sends a Submit until it gets a response. While an unanswered Submit is being resent, no new run starts. */
+/**
+ * Sends a Submit until it gets a response. While it is being resent after a lost response, no new run starts: the
+ * cluster is probably down, so new runs would only acquire locks and then get no decision either.
+ */
 export function submit(
   cluster: Cluster,
   status: Status,

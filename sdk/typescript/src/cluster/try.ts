@@ -39,6 +39,7 @@ export class TryError extends Error {
     return this.details.rejected === "true";
   }
 
+  /** Whether the cluster says that it cannot rule out an earlier commit with this id. */
   get mayHaveCommitted(): boolean {
     return this.details.reason === "MAY_HAVE_COMMITTED";
   }
@@ -49,6 +50,7 @@ export class TryError extends Error {
     return refused || /CERT|^ERR_SSL_|^UNABLE_TO_/.test(this.details.code ?? "");
   }
 
+  /** Converts this error to the one that the application receives. */
   as(kind: ErrorKind, id?: string): ConcordatError {
     const prefix =
       kind === "unknown-outcome"
@@ -60,6 +62,7 @@ export class TryError extends Error {
   }
 }
 
+/** Keeps the connections to the nodes. The constructor validates the options, but does not connect. */
 export class Transport {
   readonly nodes: string[];
   readonly #token?: string;
@@ -115,7 +118,12 @@ export class Transport {
     }
   }
 
-  /** Sends one request: a POST if it has a body, and a GET otherwise. Errors are returned, not thrown. */
+  /**
+   * Sends one request: a POST if it has a body, and a GET otherwise. Errors are returned, not thrown.
+   *
+   * `timeout` is in milliseconds. `cluster` is the expected CLUSTER_ID/TIMELINE, which makes any other cluster reject
+   * the request.
+   */
   async send<T>(
     url: string,
     timeout: number,
@@ -124,6 +132,7 @@ export class Transport {
     body?: string,
   ): Promise<T | TryError> {
     const headers = {
+      // The node gets slightly less time, so that its own timeout error can still reach us.
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
       ...(body && { "content-type": "application/json" }),
       // Status requests have no `cluster`. They are not traced, because many transactions share one.
@@ -143,6 +152,8 @@ export class Transport {
         request.on("error", reject).end(body);
       });
       if (response.statusCode === 200) return Object(await json(response)) as T;
+
+      // A node's errors are JSON, but a proxy's may be anything.
       const content = await text(response);
       const { message, details } = await (async () => Object(JSON.parse(content)))().catch(() => ({}));
       return new TryError(

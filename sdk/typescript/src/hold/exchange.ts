@@ -41,6 +41,10 @@ export interface Answer<T> {
   receipts?: Receipts;
 }
 
+/**
+ * One HTTP request and its resends. `sender` is the state shared by all calls of the current handler or transaction
+ * function. `hold` contains the tickets to send and, if this request prepares or rolls back a hold, the `end` command.
+ */
 export class Exchange<T> {
   constructor(
     private readonly sender: Sender,
@@ -58,20 +62,29 @@ export class Exchange<T> {
   /** Sends the request, and resends it for as long as a signed response confirms that no handler ran. */
   async send(): Promise<Answer<T>> {
     const { sender } = this;
+
+    // Stop waiting for a busy service once half of the remaining time is used up.
     const giveUpAt = sender.remaining / 2;
     let newConnection = false;
     let busy = 0;
     let misses = 0;
+
+    // The replica that caused the latest miss, and how many misses in a row it has caused.
     let streak = { holder: "", length: 0 };
 
     for (;;) {
       const answer = await this.#sendUntilConnected(newConnection);
       const { response, receipts } = answer;
+
+      // The status alone could come from the application or a gateway, so also require the signed header, which reads
+      // "elsewhere REPLICA" or "busy".
       const [first, holder = ""] = receipts?.words ?? [];
       const isMiss = response.status === 421 && first === "elsewhere";
       const isBusy = response.status === 429 && first === "busy";
       if (!isMiss && !isBusy) return answer;
-      await quote(response); // a connection can be reused only when the body has been read
+
+      // Read and discard the body, so that the connection can be reused.
+      await quote(response);
 
       if (isBusy) {
         if (sender.remaining < giveUpAt) {
@@ -100,6 +113,10 @@ export class Exchange<T> {
     }
   }
 
+  /**
+   * Fails the run with a conflict, and returns the error to throw. A request that only rolls back a hold ("drop") does
+   * not fail the run here, because RemoteHold.drop decides whether the missing response matters.
+   */
   #giveUp(kind: "other" | "lost-hold", reason: string): Error {
     const cause = new Error(`${reason} (${this.describe()})`);
     return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause);
@@ -124,10 +141,13 @@ export class Exchange<T> {
     }
   }
 
+  /** Signs the request, passes it to the HTTP client, and verifies the signature of the response header. */
   async #sendOnce(closeConnection: boolean): Promise<Answer<T>> {
     const { sender, call, target, hold } = this;
     const { id, run, lockTimeout, expires, serializable, signingKey } = sender.parameters;
     target.signal.throwIfAborted();
+
+    // Reject an application call if the run has failed or ended. Holds must still be ended at that point.
     if (!hold.end) sender.turns.check();
     if (!signingKey) {
       throw sender.failures.fail(
@@ -156,6 +176,8 @@ export class Exchange<T> {
     sender.madeCall = true;
     const sent = withoutContext(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
     const response = await race(sent, target.signal).catch((error: unknown) => {
+      // `unavailable` marks the failure as an outage in the report to the cluster. A deliberate cancellation is not an
+      // outage, and `#sendUntilConnected` handles connection errors.
       const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
       sender.failures.unavailable ||= !wasCancelled && !isConnectError(error);
       throw error;
@@ -173,6 +195,8 @@ export class Exchange<T> {
    */
   async checkFailure({ response, receipts }: Answer<T>, secondCallAdvice?: string): Promise<void> {
     const { sender } = this;
+
+    // A failure has the form "failed KIND DETAIL", as in "failed conflict deadlock".
     const [first, kind, detail = ""] = receipts?.words ?? [];
 
     const refused = refusalIn(response);
@@ -189,8 +213,9 @@ export class Exchange<T> {
     const body = await quote(response);
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
-      // Prefer the service's own explanation if holds are in use, or if the service may have called others or used
-      // several pools (it is not a `leaf`).
+      // The run already has a branch in the database that `detail` names. Prefer the advice derived from this request's
+      // earlier calls. Failing that, use the service's explanation if the cause may be visible only there: holds are in
+      // use, or the service is not a `leaf`, meaning that it made calls or used several pools.
       const serviceKnowsMore = sender.tickets || !receipts?.leaf;
       throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }

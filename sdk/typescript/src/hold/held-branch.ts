@@ -11,14 +11,18 @@ import type { Turns } from "../localtx/turns.js";
 
 /** A branch that stays open between the calls of a run. Each call runs in its own savepoint, so it can be undone. */
 export class HeldBranch {
-  /** The latest request's view of the branch. */
+  /** The object through which the current call uses the branch. Each call gets a new one. */
   local: LocalBranch;
 
+  /** What the application's statements have done to the branch, across all calls. */
   readonly #statements: Statements;
   /**
-   * The savepoint depth of the first call that locked rows, as with SELECT FOR UPDATE, and then released them by
-   * rolling back. The caller believes that the rows are still locked, so later writes are rejected to prevent a lost
-   * update.
+   * The number (`branch.depth`) of the first call that released row locks too early, if any.
+   *
+   * Suppose a handler reads a balance with SELECT FOR UPDATE, rolls back its local transaction, and responds
+   * successfully. PostgreSQL releases the lock at that rollback, but the caller believes that the row is still locked.
+   * If the next call wrote the new balance, it could overwrite a concurrent update. Later writes are therefore
+   * rejected.
    */
   #lostLocksAt?: number;
 
@@ -33,7 +37,7 @@ export class HeldBranch {
     this.local = new LocalBranch(this.#statements, turns);
   }
 
-  /** Gives the branch to its next request. */
+  /** Attaches the branch to the next request: to its options and deadline (`scope`), and its mutex (`turns`). */
   passTo(scope: BranchScope, turns: Turns): LocalBranch {
     this.branch.passTo(scope);
     this.local = new LocalBranch(this.#statements, turns);
@@ -57,21 +61,21 @@ export class HeldBranch {
     branch.setCallSavepoint();
   }
 
-  /** Ends a successful call. Afterwards, `branch.seemsWritten` also reflects writes made by stored functions. */
+  /** Ends a successful call: restores the session's settings, and records whether the call wrote or released locks. */
   async endCall(): Promise<void> {
     const { branch } = this;
     await branch.ensureRunning(); // the next call's savepoint needs a transaction
     await branch.protocol.endCall?.();
 
-    // `admitWrite` rejects explicit writes, but a stored function may have written too.
+    // `admitWrite` sees only the SQL text, but even a SELECT can write through a stored function. Ask the database.
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
-    // This call may have written through a view. Record that now, or localtx/shared-reads.ts would attribute the write
-    // to a SELECT in a later call.
+    // When a SELECT fails, localtx/shared-reads.ts asks whether the branch has ever written, and blames any unexplained
+    // write on the preceding SELECTs. Record this call's writes, so that they do not fail a later call in that way.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
-    // The stricter levels prevent a lost update without the lock.
+    // Released locks matter only up to READ COMMITTED. At stricter levels, PostgreSQL itself prevents the lost update.
     const lostLocks = this.local.savepoints.releasedLocks && !isStricter(await branch.isolation(), "read committed");
     if (lostLocks) this.#lostLocksAt ??= branch.depth;
   }
@@ -89,7 +93,9 @@ export class HeldBranch {
   async rollBackCall(): Promise<void> {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
-    this.#statements.noteMayHaveWritten(); // the database also remembers hidden writes that were rolled back
+
+    // As in `endCall`. The database reports that the branch has written even after the write is rolled back.
+    this.#statements.noteMayHaveWritten();
 
     try {
       if (branch.state === "new") await branch.ensureRunning();
@@ -100,7 +106,10 @@ export class HeldBranch {
     }
   }
 
-  /** Rolls back the latest call, and removes its savepoint unless it is the first. */
+  /**
+   * Undoes the latest call as if it had never arrived, for example because its response was lost. The first call's
+   * savepoint stays, because a held branch always has at least one.
+   */
   async forgetCall(): Promise<void> {
     const { branch } = this;
     await this.rollBackCall();

@@ -60,9 +60,12 @@ export class Hold<Callback> {
   readonly finished: Promise<void>;
 
   readonly #steps: Step<Callback>[] = [];
+  /** Lets only one request at a time use the hold. */
   readonly #turn = new Mutex();
   readonly #deadline: number;
+  /** The request that is using the hold, and the function that releases its lock on `#turn`. */
   #current?: { work: HeldWork; unlock(): void };
+  /** Unregisters the hold, and resolves `finished`. */
   #finish = () => {};
 
   constructor(
@@ -88,6 +91,7 @@ export class Hold<Callback> {
     return this.#deadline - performance.now();
   }
 
+  /** Whether a branch has become unusable, for example by losing its connection. The hold can then never commit. */
   get #isBroken(): boolean {
     return [...this.branches.values()].some(({ branch }) => branch.lost);
   }
@@ -150,7 +154,8 @@ export class Hold<Callback> {
     const held = new HeldBranch(branch, turns);
     this.branches.set(pool, held);
 
-    // If an agent terminates one session of a lost hold, the driver notices. Release the other connections too.
+    // If a run ends without reaching this hold, the database's agent terminates the hold's session, and the driver
+    // reports a lost connection. Roll back the rest of the hold then, instead of waiting for its timeout.
     branch.onRelease = () => {
       pool.slots.free(this);
       if (branch.lost) void this.#turn.run(async () => this.#isBroken && (await this.#rollBack()));
@@ -181,6 +186,8 @@ export class Hold<Callback> {
   /** Admits the next request. The current request's work is undone unless `keep` has recorded it. */
   async leave(work: HeldWork): Promise<void> {
     const { failures, signal } = work.turns;
+
+    // Each request has its own `turns` object, which therefore shows whether the latest step is this request's.
     const wasKept = this.#steps.at(-1)?.turns === work.turns;
     if (!wasKept && !failures.failure) await this.#undo(work, { needsReads: !signal.aborted });
 
@@ -212,8 +219,8 @@ export class Hold<Callback> {
     interrupted?.cancel(interrupted.turns.failures.failConflict("lost-hold"));
 
     return this.#turn.run(async () => {
-      // Collect the objects in which the rollback will record those databases. A branch uses the scope of its latest
-      // request, and a downstream hold uses the Sender of the step that began it.
+      // During the rollback, each branch records those databases in its `scope`, and each downstream hold records them
+      // in the `sender` that called it. Collect these objects first, because the rollback empties both lists.
       const reporters = [
         ...[...this.branches.values()].map(({ branch }) => branch.scope),
         ...this.#steps.map(({ remoteHolds }) => remoteHolds.sender),
@@ -221,6 +228,7 @@ export class Hold<Callback> {
       const hasEndedEarlier = this.#steps.length === 0;
       await this.#rollBack({ needsReads });
 
+      // The list may be incomplete if the hold was already gone, a call was cut short, or a rollback failed.
       if (hasEndedEarlier || interrupted || reporters.some(({ failures }) => failures.failure)) return undefined;
       return [...new Set(reporters.flatMap(({ protectedReads = [] }) => [...protectedReads]))];
     });
@@ -232,10 +240,14 @@ export class Hold<Callback> {
   }
 
   /**
-   * Undoes the latest step's writes. Branches that the step began stay open, because the caller may still rely on what
-   * they read. For example, a service between the caller and this one may have turned the result into a 404.
+   * Undoes a step whose ticket the sender never accepted.
+   *
+   * Branches that the step began stay open with their snapshots, because the caller may still rely on what they read.
+   * For example, an intermediate service may have called this one, and then responded to the caller with a 404 that
+   * carried no ticket for the step.
    */
   async #forget(work: HeldWork): Promise<void> {
+    // `limit(0, …)` applies the default time limit, after which a hung connection is closed.
     const undone = work.branches.map((held) => held.branch.limit(0, () => held.forgetCall()));
     await Promise.all([...undone, work.remoteHolds.drop()]);
   }
@@ -251,6 +263,7 @@ export class Hold<Callback> {
     await Promise.all([...undone, work.remoteHolds.drop({ needsReads })]);
   }
 
+  /** Ends the hold by rolling back all its branches and downstream holds. See `drop` for `needsReads`. */
   async #rollBack({ needsReads = false } = {}): Promise<void> {
     const closed = [...this.branches.values()].map(({ branch }) =>
       withoutContext(() => branch.limit(0, () => close(branch))),

@@ -18,6 +18,7 @@ const allHolders = processWide("holders", new Set<Holder<unknown>>());
 export class Holder<Callback> implements Registry<Callback> {
   readonly id = randomName(16);
   readonly holds = new Set<Hold<Callback>>();
+  /** Set during a graceful shutdown, in which the service begins no new holds. */
   stopping = false;
 
   constructor(

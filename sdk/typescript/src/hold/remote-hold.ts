@@ -38,6 +38,7 @@ export class RemoteHold {
     const { signal } = sender.turns;
     const exchange = new Exchange(sender, this.call, { ...this.#target, signal }, { tickets, end: "prepare" });
 
+    // Without a response, the hold counts as lost. That is a conflict, so the transaction can be retried.
     const answer = await exchange.send().catch((error) => {
       signal.throwIfAborted();
       throw (
@@ -50,6 +51,8 @@ export class RemoteHold {
     const body = await quote(response);
     if (sender.failures.failure) throw sender.failures.failure;
 
+    // A response without a valid list of receipts did not come from the service's library. A 5xx status suggests an
+    // outage, which a retry may get past. Any other status points to a configuration error.
     const listed = exchange.listed(answer);
     const what = exchange.describe(response);
     if (!listed && response.status >= 500) throw sender.failures.failConflict("lost-hold", what);
@@ -70,6 +73,7 @@ export class RemoteHold {
       );
     }
 
+    // The service returns DONE in place of a ticket for every hold that is now prepared, including those downstream.
     for (const receipt of listed) sender.receipts.add(receipt);
     for (const [name, ticket] of receipts.tickets) if (ticket === DONE) sender.changedTickets.set(name, DONE);
   }
@@ -89,6 +93,7 @@ export class RemoteHold {
       const { response, receipts } = await exchange.send();
       await quote(response);
 
+      // The value "none" (no receipts) confirms the rollback.
       if (receipts?.words[0] !== "none") throw new Error(exchange.describe(response));
       for (const participant of receipts.reads) sender.protectedReads.add(participant);
     }).catch((cause) => needsReads && sender.failures.failConflict("lost-hold", cause));

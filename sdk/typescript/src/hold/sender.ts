@@ -1,9 +1,12 @@
 // Collects the results of the calls that one request makes to other services.
 //
 // A service that has prepared its work returns receipts, which the commit will need. A service that keeps its database
-// transaction open for further calls (a hold) returns a "ticket" instead, which later calls must present. A service
-// that only read may report a "protected read": it read at an isolation level that prevents lost updates, but its
-// database transaction has now ended, and that guarantee with it.
+// transaction open for further calls (a hold) returns a "ticket" instead, which later calls must present.
+//
+// A service may also report a "protected read". Suppose one call reads a balance at an isolation level that prevents
+// lost updates, and a second call writes the new balance. The first call's transaction has ended by then, so the
+// database would no longer notice a concurrent update. The first response therefore names the database, and the run
+// fails if it also writes there.
 
 import type { Turns } from "../localtx/turns.js";
 import { CallLog } from "../wire/call-log.js";
@@ -22,6 +25,7 @@ export class Sender {
   readonly changedTickets: Tickets = new Map();
   /** The databases in which this request, or a service that it called, has made a protected read. */
   readonly protectedReads = new Set<string>();
+  /** The history of the calls, which is used to give specific advice in error messages. */
   readonly log = new CallLog();
   madeCall = false;
   /**
@@ -30,7 +34,7 @@ export class Sender {
    */
   hasUnvalidatedReads = false;
 
-  /** `deadline` is a `performance.now()` value. */
+  /** `deadline` is a `performance.now()` value. `turns` provides the request's abort signal and failure status. */
   constructor(
     readonly parameters: RunParameters & { signingKey?: string },
     private readonly deadline: number,

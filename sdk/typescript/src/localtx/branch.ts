@@ -40,6 +40,7 @@ export class LocalBranch implements SharedConnection {
   /** The connections that the application has checked out. In reality, they all share the branch's connection. */
   readonly sessions = new Set<Session>();
 
+  /** `statements` lasts as long as the branch. `turns` is the request's mutex, and tracks its work in progress. */
   constructor(
     statements: Statements,
     readonly turns: Turns,
@@ -64,6 +65,7 @@ export class LocalBranch implements SharedConnection {
     const { failures } = this.turns;
     if (!lost || failures.failure) return;
 
+    // If the branch contained earlier calls of a hold, report a conflict, so that a retry can redo those calls.
     if (this.branch.hasEarlierCalls) failures.failConflict("lost-hold", lost);
     else failures.fail("rollback-only", "a branch cannot commit", { cause: lost });
   }

@@ -38,11 +38,12 @@ const POLL_INTERVAL = 20;
 
 /** An application statement that is waiting to be sent to the database. */
 export interface Job<T = unknown> {
+  /** The local transaction or savepoint that the statement belongs to. */
   scope: Scope;
   statement: Statement;
   /** The transactions that the issuing code is definitely inside. They are probably awaiting the statement. */
   inside: readonly LocalTransaction[];
-  /** The transactions in which the issuing code's chain of awaits and callbacks started. See ownership.ts. */
+  /** The transactions whose code started the issuing task, but is not necessarily awaiting it. See ownership.ts. */
   ancestors: readonly LocalTransaction[];
   /** Called just before the statement runs. It may throw to reject the statement. */
   admit(): void;
@@ -192,6 +193,8 @@ export class Scheduler {
       }
     }
 
+    // The statement may now use the connection. First run the checks that can reject it, for example because it would
+    // inherit another transaction's settings or snapshot, or would write in a read-only transaction.
     job.admit();
     savepoints.start(transaction);
     try {
@@ -209,9 +212,11 @@ export class Scheduler {
   }
 
   /**
-   * Reports whether the statement should let the current transaction continue, in the hope that it finishes first.
-   * Statements do so until the request is idle. The exception is a statement from an unrelated task when the current
-   * transaction has written: it goes straight to `#mustWaitFor`, so that its timeout starts right away.
+   * Reports whether the statement should step back and let the current transaction continue.
+   *
+   * As long as the request is making progress, that transaction may finish by itself, which avoids any overlap. This
+   * kind of waiting has no timeout, so it does not apply to an unrelated task that is blocked by a writer. That case is
+   * a lock wait, which `#mustWaitFor` times.
    */
   #shouldYieldTo(current: LocalTransaction, job: Job, wait: Wait): boolean {
     const waitsAsForLock = current.written && !this.#isAwaitedByCurrent(job);
@@ -227,9 +232,9 @@ export class Scheduler {
   /**
    * Reports whether the current transaction is presumably awaiting this statement, so that waiting would deadlock.
    *
-   * Once a transaction's code has awaited a timer or a call, it looks the same as a background task that the
-   * transaction started. In that case a read is presumed to be awaited, because it can run beside the transaction. A
-   * write is presumed not to be, because waiting is its only chance to succeed.
+   * The library cannot always know. If a transaction's code awaits an HTTP call and then uses the pool, it looks the
+   * same as a background task that the transaction started. In that case a read is presumed to be awaited, because it
+   * can run beside the transaction. A write is presumed not to be, because waiting is its only chance to succeed.
    */
   #isAwaitedByCurrent(job: Job): boolean {
     const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.savepoints.current);
@@ -287,7 +292,8 @@ export class Scheduler {
     try {
       const result = await statements.execute(statement, query);
 
-      // Both routines check whether the read changed a setting, which must happen before the rollback hides the change.
+      // A function in the query may have changed a setting. Both routines check for that, so they must run before the
+      // rollback erases the evidence. A reader with further statements also saves its own settings for them.
       if (reader.singleStatement) routines?.hideSettings();
       else reader.suspendedSettings = await routines?.suspendSettings();
       return result;

@@ -39,11 +39,16 @@ const hook = createHook({
  *
  * Once that code awaits something else, such as a timer, the certainty is lost. Only `ancestors` is then available,
  * until the transaction's next statement completes.
+ *
+ * For example, after `await client.query("BEGIN")`, a `pool.query()` on the next line is known to be inside the
+ * client's transaction. With `await fetch(url)` between the two, that transaction is only an ancestor.
  */
 export class Ownership {
   /** The transactions that the running code is definitely inside. Empty if there are none, or if it is unknown. */
   known: Transactions = [];
-  /** The number of results that are about to be delivered. */
+  /**
+   * The number of statement results that are waiting for their immediate. While there are any, the request is not idle.
+   */
   delivering = 0;
   #closed = false;
 
@@ -52,6 +57,7 @@ export class Ownership {
     return currentOrigin() ?? [];
   }
 
+  /** Called when the request ends. Disables the async hook if no other request needs it. */
   close(): void {
     this.#closed = true;
     if (hookUsers.delete(this) && hookUsers.size === 0) hook.disable();
@@ -63,6 +69,7 @@ export class Ownership {
     hookUsers.add(this);
     hook.enable();
 
+    // Schedule two consecutive immediates. The first resumes the awaiting code, and the second clears `known` again.
     this.delivering++;
     const start = nextLoopTurn();
     void nextLoopTurn().then(() => {

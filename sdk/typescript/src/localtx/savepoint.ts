@@ -4,6 +4,9 @@
 // Only one local transaction at a time, the "current" one, has savepoints in the database. overlap.ts decides which one
 // that is. A transaction that has nothing to undo can be "suspended", which releases its savepoints so that another
 // transaction can use the connection.
+//
+// Savepoint commands are usually queued with `branch.defer`, and sent before the next statement. `branch.step` sends
+// SQL immediately.
 
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
@@ -20,7 +23,10 @@ import type { Turns } from "./turns.js";
 export class Savepoints {
   readonly branch: Branch;
   readonly settings: Settings;
-  /** Whether a transaction that had only locked rows was rolled back, which released those locks. */
+  /**
+   * Whether a transaction that had only locked rows, as with SELECT FOR UPDATE, was rolled back. In a hold, the caller
+   * may wrongly expect those locks to last until its next call.
+   */
   releasedLocks = false;
   /** Called when the current transaction ends or is suspended. */
   onVacate?: () => void;
@@ -32,6 +38,7 @@ export class Savepoints {
   readonly #started = new Set<LocalTransaction>();
   /** The number of statements so far. */
   #count = 0;
+  /** In PostgreSQL, lets consecutive autocommit SELECTs share one savepoint, which saves round trips. */
   readonly #sharedReads?: SharedReads;
 
   constructor(
@@ -45,6 +52,7 @@ export class Savepoints {
     if (shared) this.#sharedReads = new SharedReads(statements, shared);
   }
 
+  /** PostgreSQL's stored routines for detecting writes and restoring settings. Undefined in MariaDB and MySQL. */
   get #routines() {
     return this.branch.protocol.savepoints;
   }
@@ -57,6 +65,8 @@ export class Savepoints {
   start(transaction: LocalTransaction): void {
     this.settings.check(transaction);
 
+    // A transaction is `stale` if another one has committed a write since its first statement. Above READ COMMITTED it
+    // must not see that write, but on a shared connection it would.
     const { isolation } = transaction.mode;
     if (transaction.stale && isolation && isStricter(isolation, "read committed")) {
       throw this.failOverlap(`one at the level ${isolation} would see what another has written since its first read`);
@@ -76,7 +86,7 @@ export class Savepoints {
     const sharesSavepoint = await this.#sharedReads?.join(statement, singleStatement);
     this.#current = transaction;
 
-    // If an error aborts the whole transaction, even a single statement needs a savepoint.
+    // In PostgreSQL, even an autocommit statement needs a savepoint, because an error would abort the whole branch.
     if (sharesSavepoint) this.#savepoints.push(scope);
     else if (dialect.errorAborts || !singleStatement) this.#setSavepoints(scope);
     transaction.written ||= statement.traits.has("write") && !mode.readOnly;
@@ -111,6 +121,7 @@ export class Savepoints {
     }
   }
 
+  /** Counts the write for the warning about subtransactions, and notes whether the transaction has only locked rows. */
   #noteWrite(transaction: LocalTransaction, { isLockingRead }: Statement): void {
     if (countSubtransaction(this.statements, transaction)) this.turns.hasManySubtransactions = true;
     if (this.branch.dialect.rollbackReleasesLocks) {
@@ -133,6 +144,7 @@ export class Savepoints {
     );
   }
 
+  /** Sets a savepoint for `innermost` and each enclosing scope, unless the scope already has one. */
   #setSavepoints(innermost: Scope): void {
     for (const scope of innermost.path.slice(this.#savepoints.length)) {
       this.branch.defer(`SAVEPOINT concordat_${this.#savepoints.length}`);
@@ -149,7 +161,7 @@ export class Savepoints {
   }
 
   #releaseSavepoints(from: number): void {
-    // If savepoints do not nest, no RELEASE is needed, because reusing the name replaces the savepoint.
+    // MariaDB and MySQL need no RELEASE, because the next savepoint with the same name replaces this one.
     if (this.branch.dialect.nestsSavepoints) this.branch.defer(`RELEASE SAVEPOINT concordat_${from}`);
     this.#savepoints.length = from;
   }
@@ -166,6 +178,7 @@ export class Savepoints {
 
   /** Releases the current transaction's savepoints and returns true, unless a rollback would still need them. */
   async suspend(transaction: LocalTransaction): Promise<boolean> {
+    // A rollback would have to undo writes, session-level settings, and any SET LOCAL inside a nested savepoint.
     const hasNestedSettings = transaction.savedSettings && this.#savepoints.length > 1;
     if (transaction.changedSession || hasNestedSettings || (await this.hasWritten(transaction))) return false;
 
@@ -218,6 +231,7 @@ export class Savepoints {
     try {
       if (!this.#doomed) await this.#checkCommit(transaction);
 
+      // After a simple autocommit SELECT, SharedReads takes over the savepoint, so that the next SELECT can reuse it.
       if (this.#sharedReads?.isOpen) {
         this.#sharedReads.leave();
         this.#savepoints.length = 0;
@@ -231,7 +245,11 @@ export class Savepoints {
 
   /**
    * Fails the run if a real transaction could not have committed these writes, because it is read-only or could lose an
-   * update. Otherwise, if it wrote, marks the open transactions that read before it as stale.
+   * update.
+   *
+   * Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
+   * database would reject A's write. Here it sees only one transaction, so the library must do the check: B's commit
+   * marks A as `stale`, and a stale transaction must not commit writes.
    */
   async #checkCommit(transaction: LocalTransaction): Promise<void> {
     const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);
@@ -261,6 +279,7 @@ export class Savepoints {
     await this.#undo(scope);
   }
 
+  /** Rolls back to the scope's savepoint and releases it. A scope without a savepoint has nothing to undo. */
   async #undo(scope: Scope): Promise<void> {
     const { branch } = this;
     if (!scope.parent) {
@@ -271,6 +290,7 @@ export class Savepoints {
     const index = this.#savepoints.indexOf(scope);
     if (index < 0) return;
 
+    // Another transaction may have read the writes that are now being undone, which is a dirty read.
     if (scope.seenByReader) {
       this.turns.failures.forbidSuccess(overlapMessage("one was rolled back after another may have read its writes"));
     }

@@ -31,6 +31,7 @@ export interface Query<T> {
 /** The state shared by all of a request's sessions in one branch. */
 export interface SharedConnection {
   readonly branch: Branch;
+  /** The request's mutex for database operations (`inTurn`), and its record of work in progress and failures. */
   readonly turns: Turns;
   readonly savepoints: Savepoints;
   readonly scheduler: Scheduler;
@@ -73,20 +74,26 @@ export class Session {
     return this.shared.turns.failures;
   }
 
+  /** Runs an application statement after this connection's earlier ones, or emulates it if it is BEGIN or similar. */
   async execute<T>(query: Query<T>): Promise<T> {
     const { turns } = this.shared;
     this.checkSender(this);
 
     const statement = new Statement(query.text, this.#dialect.syntax, [query.values.copy].flat());
     const { control } = statement;
+
+    // Note which local transactions the calling code is inside, before an await loses that information. The scheduler
+    // must not make the statement wait for a transaction that is itself awaiting the statement.
     const { known: inside, ancestors } = turns.ownership;
 
     const result = this.#order.run(async () => {
-      // The whole branch will be rolled back anyway, and an error here would hide the original cause.
+      // After a failure, pretend that ROLLBACK succeeds. The whole branch will be rolled back anyway, and an error from
+      // the application's cleanup code would hide the original cause.
       if (control?.command === "ROLLBACK" && (this.#failures.failure || turns.ended)) return query.reply("ROLLBACK");
       turns.check();
       this.shared.sessions.add(this); // drivers allow statements even after the connection is released
 
+      // Imitate PostgreSQL, which accepts only COMMIT or ROLLBACK after an error in a transaction.
       if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
         if (control?.command === "SAVEPOINT") this.#refusedSavepoint = control.savepoint;
         throw abortedTransactionError();
@@ -96,6 +103,8 @@ export class Session {
         : this.#run(statement, query, { inside, ancestors });
     });
 
+    // When the awaiting code continues, it is inside this connection's transaction and any that it was inside before.
+    // Record that for its next statement.
     const resume = () => {
       const open = turns.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
       return turns.ownership.resume(open.map((scope) => scope.transaction));
@@ -103,6 +112,7 @@ export class Session {
     return turns.track(result.finally(resume));
   }
 
+  /** Sends a statement to the database. In autocommit mode, the statement gets a local transaction of its own. */
   async #run<T>(
     statement: Statement,
     { send, values }: Query<T>,
@@ -139,6 +149,7 @@ export class Session {
     }
   }
 
+  /** Fails the run for SQL that would end the branch, take a lock that cannot be kept, or prevent the prepare. */
   #checkAllowed({ text, traits }: Statement): void {
     if (traits.has("control")) throw this.#failControl(text);
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();
@@ -156,6 +167,7 @@ export class Session {
     );
   }
 
+  /** Checks for interference from the request's other connections, just before a statement is sent. */
   #admit({ traits }: Statement): void {
     if (this.hasForeignState) {
       throw this.#failures.fail(
@@ -181,6 +193,10 @@ export class Session {
     this.tookSessionLock = true;
   }
 
+  /**
+   * Marks open transactions as `overlapped` if the request uses several connections at once. If such a transaction
+   * rolls back, the library cannot be sure which afterCommit callbacks belonged to it.
+   */
   #noteOverlap(): void {
     for (const other of this.shared.turns.openScopes) {
       if (other === this.scope) continue;
@@ -206,6 +222,7 @@ export class Session {
     this.shared.turns.progress++;
 
     if (command === "BEGIN") {
+      // A second BEGIN commits the open transaction in MariaDB and MySQL, and is ignored in PostgreSQL.
       if (scope && this.#dialect.beginCommits) await this.#end(scope.transaction.root, "commit");
       this.scope ??= new LocalTransaction(this.#takeNextMode()).root;
       this.#noteOverlap();
@@ -222,6 +239,7 @@ export class Session {
       return command;
     }
 
+    // Find the scope to end. A plain COMMIT or ROLLBACK names no savepoint, and so matches the transaction itself.
     const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
     if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
       // Sequelize rolls back to a savepoint even if setting it failed. Do not fail the run, because rolling back to an
@@ -244,7 +262,7 @@ export class Session {
       );
     }
 
-    // A savepoint survives a rollback to it.
+    // After ROLLBACK TO SAVEPOINT, the savepoint still exists, so open a new scope with the same name.
     const rollsBack = command === "ROLLBACK" || scope.failed;
     await this.#end(target, rollsBack ? "rollBack" : "commit");
     if (rollsBack && savepoint) this.scope = new Scope(scope.transaction, target.parent, savepoint);
@@ -284,6 +302,7 @@ export class Session {
     const leave = () => (discard && this.changedState) || sessions.delete(this);
     if (!this.scope && !turns.ended) leave();
 
+    // Once the connection's queued statements have run, roll back any transaction that is still open.
     const ended = this.#order.run(async () => {
       if (turns.ended) return;
 

@@ -14,6 +14,7 @@ export class Settings {
 
   constructor(private readonly branch: Branch) {}
 
+  /** PostgreSQL's stored routines for saving and restoring settings. Undefined in MariaDB and MySQL. */
   get #routines() {
     return this.branch.protocol.savepoints;
   }
@@ -37,6 +38,8 @@ export class Settings {
   async save(transaction: LocalTransaction, { localSettings, sessionSettings }: Statement): Promise<void> {
     transaction.savedSettings ||= localSettings.length > 0;
 
+    // Restoring needs the setting's name, which is unknown if the SQL computes it. It is also impossible if one
+    // statement changes a setting both locally and for the session, because it is unclear which value should remain.
     const hasBothScopes = localSettings.some((name) => sessionSettings.includes(name));
     const cannotRestore = hasBothScopes || ![...localSettings, ...sessionSettings].every(isKnown);
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
@@ -46,7 +49,7 @@ export class Settings {
     if (mustSave) await this.#routines?.saveSettings(localSettings.filter(isKnown), sessionSettings.filter(isKnown));
   }
 
-  /** Keeps the session-level settings that a successful statement has changed. */
+  /** Tells the database that a statement changed session-level settings on purpose, so that they are not restored. */
   keep({ sessionSettings }: Statement): void {
     const known = sessionSettings.filter(isKnown);
     if (known.length > 0) this.#routines?.keepSettings(known);

@@ -1,10 +1,15 @@
 // In PostgreSQL, every autocommit statement needs a savepoint, because an error would otherwise abort the whole branch.
-// Each savepoint costs a round trip, so consecutive "plain reads" share one until the branch first writes. A plain read
-// is a query that takes no row locks and calls only well-known built-in functions.
+// Each savepoint costs a round trip, so consecutive "plain reads" share one. A plain read is a query that takes no row
+// locks and calls only well-known built-in functions.
 //
-// Sharing carries a risk: a plain read can still write, for example through a view. If a later read fails, rolling back
-// the shared savepoint undoes that write too. The database can detect this, but only while the branch has made no other
-// writes.
+// After each plain read, the RELEASE of its savepoint is queued but not sent. If the next statement is another plain
+// read, the RELEASE is removed from the queue, and the savepoint stays open.
+//
+// Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
+// second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
+// committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and
+// fails the run if it has. The answer says something about the reads only if nothing else has written, so sharing stops
+// at the branch's first write.
 
 import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
@@ -44,10 +49,12 @@ export class SharedReads {
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // Assume that any local transaction may write. The library's error message advises users to put a SELECT with side
-    // effects in a transaction, and that write must not be attributed to the plain reads that follow.
+    // Assume that any local transaction may write. That is where users are told to put a SELECT with side effects, so
+    // its write must not be blamed on the plain reads that follow.
     if (!isAlone) statements.noteMayHaveWritten();
 
+    // Reuse the savepoint if its RELEASE can still be cancelled and the branch has not written. If `writes` is
+    // "unknown", ask the database, and queue the RELEASE again if there was a write.
     if (mayShare && statements.writes !== "some" && reopen?.()) {
       if (statements.writes === "none" || !(await this.hasWritten())) {
         this.#reads++;
@@ -71,6 +78,7 @@ export class SharedReads {
     if (!this.#hasFailed) this.#reopen = reopen;
   }
 
+  /** Queues the check for changed settings and the RELEASE. Returns a function that cancels both. */
   #deferEnd(): () => boolean {
     return this.statements.branch.deferRevocably(
       ...this.database.endOfReads(this.isShared),

@@ -16,19 +16,24 @@ export class Snapshot {
   /**
    * Fails the run if the transaction would read from an older transaction's snapshot.
    *
-   * At REPEATABLE READ, the first non-locking read fixes the snapshot for the whole branch. However, a transaction that
-   * locks a row and then reads expects a snapshot taken after the lock. The library cannot tell whether the code relies
-   * on that, so the application must declare an isolation level.
+   * At REPEATABLE READ, the first non-locking read fixes the snapshot for the whole branch. Suppose a handler looks up
+   * its user, and then begins a transaction that locks a flight and counts its bookings. The count would miss any
+   * bookings that were committed since the lookup, despite the lock.
+   *
+   * The library cannot tell whether the code depends on a fresh snapshot, so the application must choose. Declaring
+   * READ COMMITTED gives every read current data, and declaring REPEATABLE READ accepts the shared snapshot.
    */
   async check(statement: Statement, transaction: LocalTransaction): Promise<void> {
     const { branch } = this;
     if (!branch.dialect.sharesSnapshot || !(statement.traits.has("write") || statement.isQuery)) return;
 
+    // Writes and locking reads work on the latest rows, so they do not establish the snapshot.
     if (!this.#firstReader) {
       if (!statement.onlyModifiesRows && !statement.isLockingRead) this.#firstReader = transaction;
       return;
     }
 
+    // `scope.isolation` is the level that the application declared, and `isolation()` is the level in effect.
     const inheritsSnapshot = !transaction.singleStatement && transaction !== this.#firstReader;
     if (!inheritsSnapshot || branch.scope.isolation === "repeatable read") return;
     if ((await branch.isolation()) !== "repeatable read") return;

@@ -9,18 +9,21 @@ import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 
 /** Sends the application's statements on one branch, and tracks their effects across all calls. */
 export class Statements {
+  /** Detects a local transaction that would inherit an outdated snapshot in MariaDB or MySQL. */
   readonly snapshot: Snapshot;
   /**
-   * Whether the branch has written. "unknown" means that the database must be asked. The value stays "none" only while
-   * the branch runs nothing but simple, successful SELECTs in autocommit mode, and none of its calls writes or is
-   * rolled back. shared-reads.ts relies on this.
+   * Whether the branch has written. Consecutive SELECTs may share a savepoint only until it has (see shared-reads.ts).
+   *
+   * - `none`: as far as the library knows, it has not.
+   * - `unknown`: something may have written, such as a function call, so the database must be asked.
+   * - `some`: a statement looked like a write, or the database has reported one.
    */
   writes: "none" | "unknown" | "some" = "none";
   /** The number of local transactions and autocommit statements that appeared to write. */
   subtransactions = 0;
   /** The session's read-only default may have changed since the branch began. */
   readOnlyMayDiffer = false;
-  /** A statement has changed the session in a way that cannot be undone at the end of its call. */
+  /** A statement has changed the session irreversibly. In a hold, the next call would inherit that, and must fail. */
   irreversibleChange = false;
   /** Called before each statement that looks like a write. It may throw to reject the statement. */
   admitWrite?: () => void;
@@ -39,13 +42,19 @@ export class Statements {
     const { branch } = this;
     const { rollbackUndoesSettings } = branch.dialect;
     if (traits.has("write") && !statement.isLockingRead) this.admitWrite?.();
+
+    // Preserve advisory locks until the global commit, and then send the queued commands, such as SAVEPOINT.
     await branch.protocol.keepLocks?.(statement.changesSessionLocks);
     await branch.step();
 
+    // Record changes to the session. PostgreSQL (`rollbackUndoesSettings`) can restore any setting whose name is known.
+    // In MariaDB and MySQL, the library does not know what a SET has changed, and assumes the worst.
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.irreversibleChange ||= rollbackUndoesSettings ? hasUnknownSetting : traits.has("session");
     const namesReadOnly = hasUnknownSetting || sessionSettings.includes("default_transaction_read_only");
     this.readOnlyMayDiffer ||= traits.has("session") && (!rollbackUndoesSettings || namesReadOnly);
+
+    // Record reads and writes before sending, because even a statement that fails may have had an effect.
     branch.mayHaveRead ||= !statement.onlyModifiesRows;
     if (traits.has("write")) branch.writeStatements++;
     if (traits.has("write")) this.writes = "some";
@@ -62,6 +71,8 @@ export class Statements {
       branch.seemsWritten = true;
       this.noteMayHaveWritten();
 
+      // A conflict fails the whole run. The exception is a lock timeout that the application asked for, as with NOWAIT
+      // (the `own-wait` trait), and is therefore prepared to handle.
       const conflict = conflictOf(cause);
       const expected = conflict === "lock-timeout" && (traits.has("own-wait") || branch.ownLockTimeout);
       if (conflict && !expected) {

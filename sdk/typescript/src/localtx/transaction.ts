@@ -6,23 +6,33 @@ import type { Mode } from "./sqltext/control.js";
 
 /** A transaction that the application began inside a branch, or a single statement in autocommit mode. */
 export class LocalTransaction {
-  /** The number of successful statements that may have changed rows and have not been rolled back. */
+  /**
+   * The number of statements that may have changed rows and have not been rolled back. If PostgreSQL turns the COMMIT
+   * into a rollback after an error, this shows whether anything was lost.
+   */
   keptWrites = 0;
+  /** The outermost scope, which stands for the transaction itself. */
   readonly root: Scope = new Scope(this);
-  /** Whether the transaction is known to have written or locked rows. If false, the database must be asked. */
+  /**
+   * Whether the transaction is known to have written or locked rows. False proves nothing, because even a SELECT can
+   * write through a stored function, so the database must then be asked.
+   */
   written = false;
-  /** Whether the transaction has been counted as one of the branch's subtransactions. */
+  /** Whether the transaction has been counted toward the warning about too many PostgreSQL subtransactions. */
   isSubtransaction = false;
-  /** Whether every statement that looked like a write was only a locking read. Undefined if there were none. */
+  /** True if it has locked rows (SELECT FOR UPDATE) but changed none, false if it has changed rows, else undefined. */
   onlyLocked?: boolean;
   /** In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write. */
   counters?: string;
   /** The sequence numbers, within the branch, of the transaction's first and latest statements. */
   firstStatement = 0;
   lastStatement = 0;
-  /** Another transaction has committed a write since this one first read. */
+  /** Another transaction has committed a write since this one first read, so a write here could lose that update. */
   stale = false;
-  /** The request used another connection while this transaction was open. */
+  /**
+   * The request used another connection while this transaction was open. A callback registered during that time may
+   * therefore belong to a concurrent task, rather than to this transaction.
+   */
   overlapped = false;
   /** The transaction changed session state, which its rollback must undo in PostgreSQL. */
   changedSession = false;

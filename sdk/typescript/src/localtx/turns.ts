@@ -16,14 +16,15 @@ import type { Scope } from "./transaction.js";
  * class tracks what is in progress and whether new work may start.
  */
 export class Turns {
+  /** Determines which local transactions the running code is inside. */
   readonly ownership = new Ownership();
-  /** For each branch, the connections that the application holds. */
+  /** For each branch, the connections that the application has checked out, each with its open transaction, if any. */
   readonly sessionsOfBranches: ReadonlySet<{ readonly scope?: Scope }>[] = [];
   /** The request accepts no more statements or calls. */
   ended = false;
   /** Whether the application attempted a statement or a call after the request had ended. */
   wasUsedTooLate = false;
-  /** One of the request's branches has filled the database's subtransaction cache. */
+  /** A branch has written in so many savepoints that PostgreSQL slows down. The request then logs a warning. */
   hasManySubtransactions = false;
   /** The number of calls in progress. */
   calls = 0;
@@ -70,7 +71,12 @@ export class Turns {
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 
-  /** Runs `work` with exclusive access to the request's connections, after all previously queued work. */
+  /**
+   * Runs `work` with exclusive access to the request's connections, after all previously queued work.
+   *
+   * The work runs with an empty async context. Otherwise the patched driver would mistake the library's statements for
+   * application statements that bypass the transaction.
+   */
   inTurn<T>(work: () => Promise<T>): Promise<T> {
     return this.#turn.run(() => withoutContext(work));
   }

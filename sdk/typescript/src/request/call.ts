@@ -44,11 +44,16 @@ export function registerClient(): void {
 
 /** A call, including its redirects. Receipts and tickets are kept only at the end, since a later hop may still fail. */
 class Call<T> {
+  /** The work that the responses have reported so far. `#keep` adds it to the request. */
   readonly #receipts: string[] = [];
   readonly #tickets: Tickets = new Map();
+  /** The holds that this call has begun. Any that `#keep` has not taken are rolled back when the call ends. */
   readonly #holds: RemoteHold[] = [];
   #wrote = false;
-  /** For error messages: the target and status of a response whose receipts or tickets have not been kept yet. */
+  /**
+   * In a serializable run, describes the first response that reported work, until that work is kept. If this is still
+   * set when the call ends, the work was discarded, and the error message names this response.
+   */
   #pendingSource?: string;
 
   constructor(
@@ -59,9 +64,13 @@ class Call<T> {
   async make(): Promise<T> {
     const { request, call } = this;
     request.checkOpen();
+
+    // Remember which local transactions are open. If the service writes and one of them then rolls back, the run must
+    // fail, because that rollback cannot undo the service's write.
     const scopes = request.turns.openScopes;
 
-    // Aborting the request interrupts the call, but must not interrupt reading the body after the call has returned.
+    // If the enclosing handler or transaction function is cancelled, interrupt the call. The listener is removed when
+    // the call returns, so that the application can still read the response body afterwards.
     const interrupted = new AbortController();
     const interrupt = () => interrupted.abort(request.signal.reason);
     const signal = call.signal ? AbortSignal.any([call.signal, interrupted.signal]) : interrupted.signal;
@@ -82,10 +91,13 @@ class Call<T> {
         signal,
       });
 
-      // Keep read-only holds even after an error status. A caller may create a resource because a GET returned 404.
+      // A failed call's work is kept too, provided that it only read. For example, a caller may create a resource
+      // because a GET returned 404, and that read and the later write must share the hold's database transaction.
       if (response.status < 400 || !this.#wrote) this.#keep();
       if (response.status < 400 && this.#wrote) request.effects.noteRemoteWrite(scopes, response);
 
+      // Fail the run if it now has too many holds, or if it has read a database in one branch and written to it in
+      // another, which could lose an update.
       request.sender.checkTickets();
       request.sender.checkProtectedReads(request.ownReceipts);
       return response.value;
@@ -93,6 +105,7 @@ class Call<T> {
       response?.discard();
       throw error;
     } finally {
+      // A serializable run relies on every branch being checked for conflicts, which is impossible for discarded work.
       if (request.serializable && this.#pendingSource) {
         forbidSuccessAfter(
           request.sender,
@@ -101,6 +114,7 @@ class Call<T> {
         );
       }
 
+      // Roll back the holds that were not kept. If the run continues, it needs to learn what they have read.
       const runGoesOn = !request.failure && !request.ended;
       await Promise.all(this.#holds.map((hold) => hold.drop(request.sender, runGoesOn)));
       unlock?.();
@@ -110,6 +124,7 @@ class Call<T> {
     }
   }
 
+  /** Adds the call's receipts, tickets and holds to the request, so that the service's work commits with the run. */
   #keep(): void {
     const { request } = this;
     for (const receipt of this.#receipts) request.sender.receipts.add(receipt);
@@ -132,6 +147,8 @@ class Call<T> {
       try {
         for (const participant of answer.receipts?.reads ?? []) request.sender.protectedReads.add(participant);
         await exchange.checkFailure(answer, this.#secondCallAdvice(logged));
+
+        // `checkFailure` has thrown for every failure except a conflict, whose response the application still gets.
         if (answer.receipts?.words[0] === "failed") return response;
         this.#receive(exchange, answer, target, tickets);
         if (request.serializable) checkConfirmation(request.sender, answer, exchange.describe(response));
@@ -156,6 +173,7 @@ class Call<T> {
     }
   }
 
+  /** Sends one HTTP request, and notes its result in the call log, from which error messages are later built. */
   async #send(exchange: Exchange<T>, logged: LoggedCall): Promise<Answer<T>> {
     const { request, call } = this;
     try {
@@ -164,6 +182,8 @@ class Call<T> {
       logged.receipts = answer.receipts;
       return answer;
     } catch (error) {
+      // Some clients attach the partial response to their error. The application could act on it, although the
+      // service's branch will be rolled back without its reads being checked for conflicts.
       const status = request.serializable && call.statusIn?.(error);
       if (status) {
         forbidSuccessAfter(
@@ -178,21 +198,29 @@ class Call<T> {
     }
   }
 
+  /** If the run has opened two branches in one database, returns any advice that the earlier calls suggest. */
   #secondCallAdvice(logged: LoggedCall): string | undefined {
     const { sender, role, failures, usedPool } = this.request;
     const askedToHold = failures.holdMode !== "not asked";
     return sender.log.adviceAfterSecondCall(logged, { inCaller: role === "caller", askedToHold, usedPool });
   }
 
+  /**
+   * Collects a response's receipts and tickets, and fails the run if they are missing or invalid. `sent` contains the
+   * tickets that were sent with the request, and is undefined if it did not ask for a hold.
+   */
   #receive(exchange: Exchange<T>, answer: Answer<T>, target: Target, sent?: Tickets): void {
     const { response, receipts } = answer;
     const failed = response.status >= 400;
+
+    // These redirects only say that the resource is at another URL, so they need no receipts. In contrast, a handler
+    // often sends 302 or 303 after it has written.
     const onlyRedirects = !receipts && [301, 307, 308].includes(response.status);
     if (onlyRedirects || (failed && !receipts?.readOnly)) return;
 
-    // Every returned ticket must identify an open hold; the value `done` is valid only in response to a prepare. A
-    // ticket that was sent as `busy` belongs to a service that is waiting for this call, and the response must not
-    // replace it.
+    // A returned ticket is valid only if the request asked for holds, and the ticket names the process that has the
+    // hold. It must also not replace the placeholder BUSY, which stands for an upstream service that is waiting for
+    // this call, and whose hold the call therefore cannot have changed.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsFit = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);
@@ -212,7 +240,8 @@ class Call<T> {
     if (this.request.serializable && listed.length + tickets.length > 0)
       this.#pendingSource ??= exchange.describe(response);
 
-    // The service lists its own ticket first. Any other new holds are downstream of it, and it ends those itself.
+    // The service lists its own ticket first. If the request carried no ticket for that service, this call has begun a
+    // new hold, which this process must later end. The service itself ends any holds further downstream.
     const [own] = tickets;
     if (own && !sent?.has(own[0])) this.#holds.push(new RemoteHold(this.call, target, own));
   }

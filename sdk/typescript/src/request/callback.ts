@@ -23,7 +23,10 @@ export interface Callback {
 export interface ScopedCallback extends Callback {
   /** The local transactions and savepoints that were open when the callback was registered. */
   scopes: Scope[];
-  /** The transactions that definitely enclosed the registration. Other open ones may belong to concurrent tasks. */
+  /**
+   * The local transactions whose own code is known to have registered the callback. This may be fewer than `scopes`
+   * suggests, because a concurrent task of the same request can have a transaction open too.
+   */
   inside: readonly LocalTransaction[];
 }
 
@@ -39,7 +42,9 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     const undone = scopes.filter((scope) => scope.undone).map((scope) => scope.transaction);
     if (undone.length === 0) return true;
 
-    // If the callback might belong to a concurrent task, dropping it could lose, say, an email for work that commits.
+    // Suppose that two tasks run under Promise.all. One rolls back its transaction, while the other registers a
+    // callback that sends an email. Dropping the callback would lose the email for work that commits, but keeping a
+    // callback of the first task would announce work that was undone. If the owner is uncertain, the request must fail.
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(
@@ -111,6 +116,8 @@ export function followTransaction<T>(
   isSavepoint: boolean,
 ): Promise<T> {
   const work = args.find((arg) => typeof arg === "function");
+
+  // An object in the async context is a request in a distributed transaction, which tracks callbacks itself.
   if (!work || typeof storage.getStore() === "object") return begin(...args);
 
   const transaction = new OrdinaryTransaction(isSavepoint);
@@ -127,6 +134,7 @@ export function followTransaction<T>(
       return result;
     },
     async (error) => {
+      // If the function succeeded, the error came from the commit, and the outcome is unknown.
       await transaction.end(hasSucceeded ? undefined : "rollback");
       throw error;
     },

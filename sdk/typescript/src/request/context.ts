@@ -11,10 +11,12 @@ import { type Ending, OrdinaryTransaction, pendingCallbacks } from "./callback.j
 import type { Request } from "./request.js";
 import { REFUSALS } from "./serializable.js";
 
+/** What the async context contains: the current request, "outside" for outside work, or nothing. */
 export type Context = Request | "outside" | undefined;
 
 export const context = (): Context => storage.getStore() as Context;
 
+/** Returns the request that the running code belongs to, or undefined outside a transaction. */
 export function current(): Request | undefined {
   const store = context();
   return store === "outside" ? undefined : store;
@@ -104,6 +106,7 @@ export function afterRollback(callback: () => unknown): void {
 function addCallback(callback: () => unknown, after: Ending): boolean {
   const request = current();
   if (request) {
+    // This throws if the run has failed or the request has ended.
     request.turns.check();
     request.effects.addCallback(callback, after);
     return true;
@@ -152,10 +155,12 @@ export function addBranch({ participant, payload }: Payload): void {
   if (request.serializable) throw request.failures.fail("rollback-only", REFUSALS.payload);
 
   request.effects.payloads.push({ participant, payload: JSON.parse(JSON.stringify(payload)) });
+
+  // Rolling back a local transaction does not remove the payload, so such a rollback must now fail the run.
   request.effects.noteRemoteWrite(request.turns.openScopes);
 }
 
-/** Throws unless the running code is allowed to use a connection that belongs to `request`. */
+/** Throws unless the running code may send a statement on `session`, a connection that `request` checked out. */
 export function checkSender(request: Request, session: Session): void {
   const sender = current();
   if (sender && sender !== request) {
@@ -164,6 +169,8 @@ export function checkSender(request: Request, session: Session): void {
     throw sender.failures.fail("rollback-only", message);
   }
 
+  // Inside `outside()`, the application expects a statement to commit immediately, which is impossible on the branch's
+  // connection. There is no such expectation if the connection is in a local transaction (`session.scope`).
   if (isOutside() && !session.scope && !request.ended) {
     const message =
       "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +

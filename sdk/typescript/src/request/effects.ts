@@ -26,7 +26,7 @@ export class Effects {
   callbacks: ScopedCallback[] = [];
   readonly #remoteWrites: RemoteWrite[] = [];
 
-  /** `id` is the transaction id. */
+  /** `id` is the transaction id. `turns` provides the request's open local transactions and its failure status. */
   constructor(
     private readonly id: string,
     private readonly turns: Turns,
@@ -41,7 +41,11 @@ export class Effects {
     this.#remoteWrites.push({ scopes, response });
   }
 
-  /** Drops the callbacks that a local rollback has undone, and forbids success if a remote write must not commit. */
+  /**
+   * Called when the request is about to succeed. Drops the callbacks that a local rollback has cancelled. Also fails
+   * the request if the application believes that a remote write did not happen: either the call appeared to fail while
+   * its response was being read, or the local transaction around the call was rolled back.
+   */
   endWork(): void {
     const { failures } = this.turns;
     this.callbacks = withoutUndone(this.callbacks, failures);

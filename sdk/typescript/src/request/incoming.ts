@@ -82,6 +82,7 @@ export class JoinedRequest implements IncomingRequest {
   matched?: object;
   #handlerFailed = false;
 
+  /** `call` signs the response header. `service` is the registry of holds, which only a named service has. */
   constructor(
     readonly request: Request,
     private readonly call: CallSignature,
@@ -128,8 +129,11 @@ export class JoinedRequest implements IncomingRequest {
     });
   }
 
+  /** Ends a request whose status is below 400. Returns the response headers, or throws if the work cannot commit. */
   async #succeed(status: number): Promise<Reply["headers"]> {
     const { request } = this;
+
+    // Wait for statements that the handler started but did not await.
     await request.turns.drain();
     this.#checkDidWork(status);
     if (request.noRedirect && [301, 302, 303, 307, 308].includes(status)) {
@@ -150,8 +154,8 @@ export class JoinedRequest implements IncomingRequest {
       );
     }
 
-    // The handler threw, so its branches must not be prepared. A serializable run would prepare even read-only
-    // branches, so end the request as a failure.
+    // The handler threw but only read, so there is normally nothing to prepare. A serializable run is different,
+    // because it prepares read-only branches too. A failed handler's branches must never be prepared, so roll back.
     if (this.#handlerFailed && request.serializable && !request.hold) return this.#endAfterFailure();
 
     if (!request.hold) return this.#prepare();
@@ -159,9 +163,11 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   /**
-   * Ends a request with an error status, and undoes its writes. Its reads still matter, because the caller may base a
-   * write on the response, for example after a 404. In a hold, the database transaction therefore stays open. Otherwise
-   * the header names the databases in which such a write could lose an update.
+   * Ends a request with an error status, and undoes its writes.
+   *
+   * Its reads still matter: the caller may, for example, create a resource because this request returned 404. In a
+   * hold, the database transaction therefore stays open, so that the read and the write share it. Without a hold, the
+   * transaction is rolled back, and the header tells the caller in which databases such a write could lose an update.
    */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
@@ -176,6 +182,7 @@ export class JoinedRequest implements IncomingRequest {
     return this.#headers();
   }
 
+  /** Prepares the work, and returns headers with its receipts. `ticket` is DONE if the work came from a hold. */
   async #prepare(ticket?: string): Promise<Reply["headers"]> {
     await this.request.prepare();
     await this.#close(false);
@@ -193,7 +200,10 @@ export class JoinedRequest implements IncomingRequest {
     return this.#headers({ ticket, readOnly });
   }
 
-  /** Handles the request that prepares a hold (`end=prepare`). */
+  /**
+   * Handles the OPTIONS request with which the caller asks for a hold to be prepared. No handler runs: this request
+   * takes over the work of all calls up to `ticket`, and prepares it. `hold` is undefined if the hold no longer exists.
+   */
   prepareHold(hold: Hold<ScopedCallback> | undefined, ticket?: string): Promise<Reply> {
     const { request } = this;
 
@@ -222,10 +232,12 @@ export class JoinedRequest implements IncomingRequest {
     return reply(isConflict ? 409 : 500, messageOf(error), this.#headers());
   }
 
+  /** Rolls back whatever is neither prepared nor held. After a failure, also starts the afterRollback callbacks. */
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
 
-    // Warn here, because the framework's matched route is not known any earlier.
+    // Too many savepoints with writes slow down PostgreSQL. The warning is logged once per route, so it has to wait
+    // until now, when the framework's matched route is known.
     if (this.request.turns.hasManySubtransactions) {
       const { method, path } = this.head;
       this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);
@@ -239,6 +251,8 @@ export class JoinedRequest implements IncomingRequest {
   /** Flags a handler that appears to have done nothing. It may have lost its context, or used an unwrapped pool. */
   #checkDidWork(status: number): void {
     const { request, route, head } = this;
+
+    // Before the prepare, `exposed` means that the request has called another service.
     const didWork = request.usedPool || request.exposed;
     const onlyRedirects = [301, 307, 308].includes(status);
     if (didWork || onlyRedirects || !route.shouldWork(head.method)) return;
@@ -273,6 +287,7 @@ export class JoinedRequest implements IncomingRequest {
       unavailable: request.failures.unavailable,
       serializable: this.#confirmsLevel(kept !== undefined),
       service: service?.name,
+      // Tells the caller that only one database can be involved. It uses this to improve error messages.
       leaf: !request.sender.madeCall && request.branches.size <= 1,
       reason: request.failure?.message,
     });
@@ -287,10 +302,12 @@ export class JoinedRequest implements IncomingRequest {
     const { request } = this;
     if (!request.serializable || request.failure || request.sender.hasUnvalidatedReads) return false;
 
+    // Work that was rolled back cannot be checked, so a failed request qualifies only if it cannot have read anything.
     const hadWork = request.usedPool || request.exposed;
     return keepsWork || !hadWork;
   }
 
+  /** Returns the words that begin the header, such as `2 RECEIPT RECEIPT`, `none` or `failed conflict deadlock`. */
   #words(receipts: string[]): string[] {
     const { failure, conflict } = this.request.failures;
     if (!failure) return receipts.length > 0 ? [String(receipts.length), ...receipts] : ["none"];

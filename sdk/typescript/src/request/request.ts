@@ -40,6 +40,7 @@ const GRACE_PERIOD = 500;
 export interface RequestOptions extends RunParameters {
   /** `test` is a caller in test mode. */
   role: "caller" | "service" | "test";
+  /** Whether this request uses holds and, if it does not, why. */
   holdMode: HoldMode;
   signingKey?: string;
   /** Whether the caller allows a one-phase commit. */
@@ -51,8 +52,13 @@ export interface RequestOptions extends RunParameters {
 /**
  * The work of one handler, or of one run of the caller's function: its branches, calls and callbacks.
  *
- * A successful request goes through `turns.drain`, `endWork`, and then `prepare` (or, in a hold, `endCall` and
- * `keepInHold`). Every request must be closed, whether or not it succeeds.
+ * A successful request ends in three stages:
+ *
+ * 1. `turns.drain` waits for statements that the application did not await.
+ * 2. `endWork` rejects further work, and checks that the request may commit.
+ * 3. `prepare` prepares the branches. In a hold, `endCall` and `keepInHold` leave them open instead.
+ *
+ * Every request must then be closed, whether or not it succeeded.
  */
 export class Request {
   readonly id: string;
@@ -61,24 +67,28 @@ export class Request {
   readonly name: string;
   readonly role: RequestOptions["role"];
   readonly lockTimeout: number;
-  /** The sender's HTTP client might follow a redirect and lose its receipts, so the handler must not redirect. */
+  /** The HTTP client that sent this request would lose the receipts of a redirect, so the handler must not send one. */
   readonly noRedirect: boolean;
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   readonly serializable: boolean;
   isolation?: IsolationLevel;
+  /** Whether the application allows this request a branch of its own in a database that the run already uses. */
   independent: boolean;
 
   readonly failures: Failures;
   /** The mutex that serializes the request's database operations, and the record of what is in progress. */
   readonly turns: Turns;
   readonly branches = new Map<Pool, LocalBranch>();
+  /** The state of the request's outgoing calls, including the receipts and tickets that they returned. */
   readonly sender: Sender;
   /** The holds that this request's calls have begun in other services. */
   readonly remoteHolds: RemoteHolds;
+  /** The request's callbacks, payloads and writes in other services. */
   readonly effects: Effects;
 
   /** The hold in which this request runs, if any. The hold then owns the request's branches. */
   hold?: Hold<ScopedCallback>;
+  /** With holds, calls are sent one at a time, because each needs the tickets that the previous one returns. */
   readonly callQueue = new Mutex();
 
   /** The response has started. Statements in progress may finish, but no more connections can be checked out. */
@@ -90,7 +100,9 @@ export class Request {
   readonly #deadline: number;
   readonly #timer: NodeJS.Timeout;
   readonly #controller = new AbortController();
+  /** The parts of this request that its hold needs, in order to record the request as a step or to undo it. */
   readonly #heldWork: HeldWork;
+  /** Set when `close` starts to leave the hold. It resolves once the hold is free for the next call. */
   #leftHold?: Promise<void>;
 
   constructor(options: RequestOptions) {
@@ -152,8 +164,9 @@ export class Request {
   get scope(): BranchScope {
     const { name, lockTimeout, isolation, serializable, independent, signal, failures } = this;
 
-    // A service tells its caller where it has read, to guard against lost updates (see branch/reads.ts). A serializable
-    // run does not need this, because it cannot commit at all if a branch that read has ended early.
+    // A service tells its caller which databases it has read, because a write there by a later call could lose an
+    // update (see branch/reads.ts). A serializable run does not need this, because it keeps all its branches until the
+    // decision.
     const reportsReads = this.role === "service" && !serializable;
     return {
       run: name,
@@ -174,7 +187,7 @@ export class Request {
     return [...this.branches.values()].map(({ branch }) => branch);
   }
 
-  /** Whether application work may have been rejected only because it ran in a transaction. */
+  /** Whether the library may have rejected a statement or call, because the run failed or the request had ended. */
   get hasRefusedWork(): boolean {
     return Boolean(this.failure) || this.signal.aborted || this.turns.wasUsedTooLate;
   }
@@ -225,6 +238,7 @@ export class Request {
     return this.branches.get(pool) ?? this.turns.track(this.turns.inTurn(() => this.#connect(pool)));
   }
 
+  /** Borrows the pool's branch from the hold, or creates one, unless a concurrent checkout has already done so. */
   async #connect(pool: LimitedPool): Promise<LocalBranch> {
     this.turns.check();
     const branch =
@@ -236,6 +250,7 @@ export class Request {
   async #begin(pool: Pool): Promise<LocalBranch> {
     const branch = new Branch(this.scope, pool, this.role === "test" ? testDialect(pool.dialect) : pool.dialect);
 
+    // If the run holds locks, waiting for a connection could deadlock, so the wait gets a time limit.
     const runMayHoldLocks = this.role === "service" || this.exposed || this.branches.size > 0;
     await branch.connect(runMayHoldLocks);
     return new LocalBranch(new Statements(branch), this.turns);
@@ -268,6 +283,8 @@ export class Request {
           "afterRollback() need a statement on a wrapped pool",
       );
     }
+
+    // `veto` is the reason that was given to `forbidSuccess`. It takes effect now that the request tries to succeed.
     if (this.failures.veto) throw this.failures.fail("rollback-only", this.failures.veto);
   }
 
@@ -305,6 +322,7 @@ export class Request {
 
   /** Reports whether the request has nothing to commit. Call `endWork` first. */
   async isReadOnly(): Promise<boolean> {
+    // Ask each database, because even a SELECT can write through a stored function.
     await this.#each(({ branch }) => branch.noteHiddenWrites());
     return this.#onlyRead();
   }
@@ -331,7 +349,8 @@ export class Request {
       await this.remoteHolds.drop({ needsReads: true });
     }
 
-    if (this.#leftHold) throw this.signal.reason; // it was cancelled meanwhile
+    // If the request was cancelled during the rollback, `close` has already given up the hold.
+    if (this.#leftHold) throw this.signal.reason;
     if (this.lostBranch) throw this.failure ?? this.failures.failConflict("lost-hold", this.lostBranch);
   }
 
@@ -362,9 +381,9 @@ export class Request {
   }
 
   /**
-   * Whether one-phase commit is allowed, and the run cannot have changed anything but one branch (L16). Any call rules
-   * that out, because even a failed call may have left a branch. Serializable runs are excluded, because only a
-   * prepared branch can be validated.
+   * Whether the caller allows a one-phase commit, and the run has exactly one branch (L16). Any call rules that out,
+   * because even a call that failed may have begun a branch in the service. Serializable runs are excluded too, because
+   * their check for conflicts works only on a prepared branch.
    */
   get #mayCommitInOnePhase(): boolean {
     const hasRemoteWork = this.sender.madeCall || this.effects.payloads.length > 0;
@@ -391,7 +410,8 @@ export class Request {
   /** Interrupts the work, and rolls back what is not prepared. */
   cancel(reason: unknown): void {
     this.#controller.abort(reason);
-    // In test mode, even a "prepared" branch is an open transaction, which must not return to the pool.
+    // Test mode only pretends to prepare. Once the function has ended, closing would return a connection to the pool
+    // with its transaction still open, so leave that connection to `commit` or `rollBack`.
     if (!(this.role === "test" && this.ended)) void this.close();
   }
 
@@ -425,6 +445,7 @@ export class Request {
     return this.#each(({ branch }) => settle(branch, "COMMIT"));
   }
 
+  /** Rejects all further statements and calls, and interrupts any that are still in progress. */
   #stopWork(): void {
     const wasWorking = !this.ended && this.turns.isBusy;
     this.turns.ended = true;
@@ -436,10 +457,12 @@ export class Request {
     for (const branch of this.#databaseBranches) branch.interrupt();
   }
 
+  /** Runs an operation on all of the request's branches, with exclusive use of their connections. */
   #each(step: (branch: LocalBranch) => Promise<void>, timeout = 0): Promise<void> {
     return this.turns.inTurn(() => stepAll([...this.branches.values()], step, timeout));
   }
 
+  /** Like `#each`, for the branches that the request has borrowed from its hold. */
   #eachHeld(step: (branch: HeldBranch) => Promise<void>): Promise<void> {
     return this.turns.inTurn(() => stepAll(this.#heldWork.branches, step, 0));
   }

@@ -44,8 +44,10 @@ export class Route {
   }
 }
 
+/** A service's route table. The first matching pattern applies, and the service-wide options are the fallback. */
 export class Routes {
   readonly #default: Route;
+  /** The configured routes, in order. `parts` is the path pattern, split at each `*`. */
   readonly #named: { method?: string; parts: string[]; route: Route }[] = [];
 
   /** @throws {TypeError} for an invalid pattern or option */

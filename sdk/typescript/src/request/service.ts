@@ -51,9 +51,11 @@ const INSTALLED_TWICE = "the Concordat middleware is installed twice; keep the o
 interface Verified {
   head: RequestHead;
   route: Route;
+  /** The contents of the header. `end` is set only in the request that prepares or drops a hold. */
   parameters: RunParameters;
+  /** The request's signature, which is needed to sign the response. */
   call: CallSignature;
-  /** This service's own ticket. */
+  /** The ticket that this service returned from an earlier call in the run, if any. */
   ticket?: string;
 }
 
@@ -68,6 +70,7 @@ export class Service {
   readonly #keys: readonly string[];
   readonly #maxTimeout: number;
   readonly #mayHold: boolean;
+  /** The registry of this service's holds. Absent without a `serviceName`, because tickets are keyed by that name. */
   readonly #holder?: Holder<ScopedCallback>;
 
   /** @throws {TypeError | RangeError} if an option or key is invalid, or if a participating route has no signing key */
@@ -129,6 +132,7 @@ export class Service {
    * or authentication middleware, which would respond to them first.
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
+    // Tickets have the form NAME@HOLDER.STEP. This quick test spares other requests a second signature check.
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
     const verified = hasTickets && this.#verify(head, this.#routeOf(head));
     return verified && "call" in verified && verified.ticket ? this.#answerItself(verified) : undefined;
@@ -157,12 +161,14 @@ export class Service {
     return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
   }
 
+  /** Returns "holding" if the request runs in a hold, and otherwise the reason why it does not. */
   #modeOf({ parameters, ticket }: Verified): HoldMode {
     if (!parameters.tickets) return "not asked";
     if (!this.#mayHold) return "turned off";
 
-    // A `busy` ticket indicates a call cycle: this service called another, which is now calling back. The first request
-    // still occupies the hold, so waiting for the hold would deadlock.
+    // In its own outgoing calls, a service sends BUSY as its ticket. Receiving that value therefore indicates a cycle:
+    // this service called another, which is now calling back. The first request still occupies the hold, so waiting for
+    // the hold would deadlock.
     return ticket === BUSY ? "call-back" : "holding";
   }
 
@@ -171,6 +177,8 @@ export class Service {
     const { call, ticket, parameters } = verified;
     const holder = holderOf(ticket);
 
+    // Only the holder has the open connection. Status 421 makes the sender try again, until the load balancer picks
+    // that replica. A replica with holds disabled ignores tickets, unless it is asked to end a hold.
     const isElsewhere = holder && holder !== this.#holder?.id && (this.#mayHold || parameters.end);
     if (isElsewhere) {
       const headers = signed(call, `elsewhere ${this.#holder?.id}`);
@@ -187,6 +195,8 @@ export class Service {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
 
+    // The run may continue after the drop, and base a write on what the hold read. The reply therefore lists the
+    // databases in which such a write could lose an update. If they are unknown, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
       const reason = "the hold has ended, but its reads are unknown";
@@ -217,7 +227,7 @@ export class Service {
         );
       }
 
-      // A new branch would silently lack the work of the earlier calls.
+      // The ticket's hold has ended, for example after a timeout. A new hold would silently lack the earlier work.
       if (ticket && !found) throw request.failures.failConflict("lost-hold");
 
       await request.enterHold(found ?? new Hold(holder, request.name, request.remaining), ticket);
@@ -231,6 +241,7 @@ export class Service {
     return this.#holder?.find(`${id}:${run}`, ticket);
   }
 
+  /** Creates the Request in which the handler will run. A call to an existing `hold` cannot outlast that hold. */
   #join(verified: Verified, hold?: Hold<ScopedCallback>): JoinedRequest {
     const { head, route, parameters, call } = verified;
     const holdMode = this.#modeOf(verified);
@@ -258,6 +269,7 @@ function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): I
   return answered(refusal(`${effectiveMethod} ${path} does not accept transactions; ${advice}`));
 }
 
+/** In test mode, lets a test client's request run directly in the test's transaction, if the route allows it. */
 function joinTest(run: Request, head: RequestHead, route: Route): IncomingRequest {
   if (!route.incoming) return takesNoPart(head);
 
@@ -269,6 +281,7 @@ function joinTest(run: Request, head: RequestHead, route: Route): IncomingReques
   return new RequestFromTest(run);
 }
 
+/** Handles a request that has no transaction header, or whose route ignores the header. */
 function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
   // An outer middleware has already joined this request and hidden its header. Treating the request as ordinary would
   // let the handler commit outside the transaction.

@@ -46,10 +46,13 @@ export class CallLog {
     const first = others.find((call) => hasUsed(call, participant));
     if (first) return own.askedToHold ? undefined : adviceForPair(first.receipts, second.receipts);
 
+    // An earlier call to the same host got no response, so this call is probably the HTTP client's retry.
     if (others.some((call) => call.host === second.host && lostResponse(call))) return REPEATED;
 
-    // The log is complete only in the caller, once all other calls have finished, and if the failing service is a
-    // `leaf`: it called no other service and used at most one pool.
+    // No known call has used the database. That proves something only if the log covers the whole run: this is the
+    // caller, all other calls have finished, and the failing service is a `leaf`, which called no others and used at
+    // most one pool. If no other work could have opened the first branch either, this call must have been delivered
+    // twice.
     const seesWholeRun = own.inCaller && second.receipts?.leaf && others.every(({ ended }) => ended);
     if (!seesWholeRun) return undefined;
     return own.usedPool || others.some(mayHideBranch) ? REPEATED_OR_SHARED : REPEATED;

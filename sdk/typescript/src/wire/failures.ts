@@ -26,7 +26,10 @@ export const isConflictKind = (word: string): word is ConflictKind => Object.has
 export class Failures {
   /** The failure with the highest precedence so far. */
   failure?: ConcordatError<FailureKind>;
-  /** The kind of the first conflict, except that a lock timeout always replaces it. */
+  /**
+   * The kind of the first conflict. A later lock timeout replaces it, because the caller uses lock timeouts to detect
+   * deadlocks across databases.
+   */
   conflict?: ConflictKind;
   /** The participant in which the failure occurred, if it came from a database. */
   participant?: string;
@@ -34,8 +37,10 @@ export class Failures {
   unavailable = false;
   /** The first reason passed to `forbidSuccess`. */
   veto?: string;
+  /** The failure that `failNestedFunction` recorded, if any. */
   #ofNestedFunction?: ConcordatError;
 
+  /** `id` is the transaction id. `holdMode` says whether the request uses holds, which affects the advice in errors. */
   constructor(
     private readonly id: string,
     readonly holdMode: HoldMode,
@@ -54,6 +59,7 @@ export class Failures {
     return this.fail("conflict", CONFLICTS[kind], { cause });
   }
 
+  /** Records that the run tried to open a second branch in the same database. */
   failSecondCall(participant: string, detail?: string, advice = SECOND_CALL_ADVICE[this.holdMode]): ConcordatError {
     const message =
       `second call to participant ${participant}: this transaction has already used that database, in a separate ` +

@@ -31,6 +31,7 @@ export function reply(status: number, text: string, headers: Reply["headers"] = 
   return { status, body, headers: { ...plainText, ...headers } };
 }
 
+/** Returns the reply that refuses a transaction. It is unsigned, because the sender may not share our key. */
 export function refusal(reason: string): Reply {
   const text = `the transaction is refused: ${reason}`;
   return reply(403, text, transactionHeaders(formatReason("refused", text)));

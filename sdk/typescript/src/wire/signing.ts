@@ -31,8 +31,12 @@ export interface RunParameters {
    * each hold so far, and is empty on the first call.
    */
   tickets?: Tickets;
+  /** Set only in the request that ends a hold. */
   end?: End;
-  /** The sender's HTTP client may follow redirects without its library noticing. This library never sets the flag. */
+  /**
+   * The sender's HTTP client would follow a redirect and lose its receipts, so the handler must not redirect. This
+   * library honors the flag, but never sends it.
+   */
   noRedirect?: boolean;
 }
 
@@ -119,6 +123,7 @@ export function verifyRequest(
   if (!parameters)
     return { refusal: "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries" };
 
+  // Also reject an expiry that is further away than the longest run and the clock skew can explain.
   const validFor = parameters.expires + CLOCK_SKEW - now;
   if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
     return {
@@ -130,11 +135,14 @@ export function verifyRequest(
   return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };
 }
 
+/** Parses the value that `signRequest` builds. Returns undefined if it is malformed. Unknown parameters are ignored. */
 function parseRequest(value: string): RunParameters | undefined {
   const [name = "", ...pairs] = value.split(";");
   const [, id = "", run = ""] = /^(.*):([A-Za-z0-9]{8,15})$/.exec(name) ?? [];
 
   const named = (key: string) => pairs.filter((pair) => pair.split("=")[0] === key);
+
+  // Returns a parameter's value if it appears exactly once and has the given form.
   const single = (key: string, form: RegExp) => {
     const [pair, repeated] = named(key);
     return !pair || repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
@@ -143,10 +151,12 @@ function parseRequest(value: string): RunParameters | undefined {
   const lockTimeout = Number(single("lock-timeout", /^\d+$/));
   const expires = Number(single("expires", /^\d+$/));
 
+  // `millis` clamps to the allowed range, so a timeout is valid if it comes back unchanged.
   const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && named("sig").length === 0;
   const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
   if (!validNames || !validTimes) return undefined;
 
+  // `hold` and `end` are optional, but must be well-formed if they are present.
   const list = single("hold", /^.*$/);
   const tickets = list === undefined ? undefined : parseTickets(list);
   const end = single("end", /^(prepare|drop)$/) as End | undefined;

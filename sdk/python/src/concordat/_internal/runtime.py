@@ -20,6 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
+# A coroutine that does all its waiting through a Runtime.
 Step = Coroutine[Any, Any, T]
 Callback = Callable[[], object]
 
@@ -60,6 +61,7 @@ def _then_clean_up(function: Callable[[], T]) -> T:
 
 
 async def wait_for(awaitable: Awaitable[T]) -> T:
+    """Wrap any awaitable in a coroutine, for asyncio functions that accept only coroutines."""
     return await awaitable
 
 
@@ -73,6 +75,7 @@ class WaitQueue:
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
+        # The members in order of arrival, each with the limit that it passed to ``join``.
         self._members: dict[Future[None], int] = {}
 
     def join(self, places: int = 1) -> Future[None]:
@@ -109,7 +112,11 @@ class Threads:
         futures.wait([future], seconds)
 
     async def delegate(self, other: Runtime, step: Step[T]) -> T:
-        """Run a coroutine that was created for the runtime ``other``."""
+        """Run a coroutine that was created for the runtime ``other``.
+
+        For example, a synchronous handler may have called a service with an async HTTP client. The request that later
+        ends that service's hold uses the same client, so it must run on an event loop.
+        """
         if isinstance(other, Threads):
             return await step
         if other.loop.is_running() and not other.is_current():
@@ -126,6 +133,7 @@ class Threads:
         return value
 
     async def call_back(self, callback: Callback, variables: contextvars.Context) -> None:
+        """Run an application callback, which may be async, with the given context variables."""
         if inspect.isawaitable(value := variables.run(callback)):
             variables.run(asyncio.run, wait_for(value))
 
@@ -147,6 +155,7 @@ class Threads:
         threading.Thread(target=_then_clean_up, args=[lambda: drive(step)], name="concordat", daemon=False).start()
 
     def later(self, seconds: float, step: Callable[[], Step[None]]) -> threading.Timer:
+        """Schedule a coroutine function to run after ``seconds``. The result has a ``cancel`` method."""
         timer = threading.Timer(seconds, lambda: drive(step()))
         timer.daemon = True
         timer.start()

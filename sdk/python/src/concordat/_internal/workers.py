@@ -80,6 +80,8 @@ class _Pool:
 
 
 class _Worker:
+    """The mailbox of one worker thread, which sleeps in ``run_next`` until ``give`` hands it a function."""
+
     def __init__(self) -> None:
         self._function: Callable[[], None] | None = None
 

@@ -37,6 +37,7 @@ export function joinPool<Connection extends object>(
   return join(driver, pool as CustomPool<Connection & EventEmitter>, options) as JoinedPool<Connection & EventEmitter>;
 }
 
+/** Recognizes the `pg` or `mysql2` module by its exports, patches it, and returns the library's adapter for it. */
 function driverOf(module: object): Driver<EventEmitter> {
   if ("Client" in module && "DatabaseError" in module) {
     instrumentPg(module as typeof import("pg"));

@@ -27,6 +27,8 @@ export function keepContext(prototype: object, method: string): void {
  * Patches a method to reject statements that would bypass the active transaction and commit immediately. This happens
  * if the pool is not wrapped, or if the connection was checked out before the transaction began. Statements that do go
  * through the transaction pass the check, because the library sends them with an empty async context.
+ *
+ * `refuse` delivers the error in the way that the driver's caller expects, through a promise or a callback.
  */
 export function refuseEscapes(
   prototype: object,
@@ -37,6 +39,8 @@ export function refuseEscapes(
   const original = Reflect.get(prototype, method);
 
   Reflect.set(prototype, method, function (this: object, ...args: unknown[]) {
+    // `pooled` is set if the connection came from a wrapped pool. pool.ts uses the count to detect event listeners that
+    // send statements.
     const pooled = pooledConnections.get(this);
     if (pooled) pooled.statements++;
 
@@ -61,12 +65,14 @@ export function refuseEscapes(
  * because job queues enqueue with statements such as `SELECT queue_schema.add_job(…)`.
  */
 function mayWrite(text: string, syntax: Syntax): boolean {
+  // Look for the token sequence SCHEMA . NAME (
   const callsStoredFunction = tokenize(text, syntax).some(
     (token, i, tokens) => token.text === "(" && tokens[i - 2]?.text === "." && tokens[i - 3]?.text !== "pg_catalog",
   );
   return callsStoredFunction || new Statement(text, syntax).traits.has("write");
 }
 
+/** Returns the SQL from the first argument of a driver's `query`, which is a string or an options object. */
 export function textOf(query: unknown): string {
   if (typeof query === "string") return query;
 

@@ -32,19 +32,22 @@ interface ConnectionClass {
 
 const isCommand = (query: unknown): query is Command => typeof query === "object" && "_queryOptions" in Object(query);
 
+/** Converts any form of the arguments of `query` or `execute` to a Command. */
 function commandOf(Connection: ConnectionClass, [sql, values, callback]: unknown[], config: unknown = {}): Command {
   return isCommand(sql) ? sql : Connection.createQuery(sql, values, callback, config);
 }
 
 /** Splits the result of a stored procedure or a multi-statement query into its individual result sets. */
 function split([rows, fields]: Result): Result[] {
+  // With several result sets, each entry of `fields` is itself a list of columns, or undefined if there are no rows.
   const several = Array.isArray(rows) && fields?.length && (fields[0] === undefined || Array.isArray(fields[0]));
   return several ? rows.map((part, i) => [part, fields[i] as unknown[]]) : [[rows, fields]];
 }
 
 /**
- * Delivers a result through a command object that was never sent itself. The rows are already in memory, so streaming
- * them cannot block the branch's connection.
+ * Reports a result through the Command that the application received, by calling its callback or emitting its events.
+ * The driver cannot do that, because the library sent a separate copy of the statement. All rows are already in memory,
+ * so a slow consumer cannot block the branch's connection.
  */
 function deliver(result: Promise<Result>, command: Command): Command {
   const report: Callback = (error, ...results) => {
@@ -69,6 +72,7 @@ function send(connection: mysql.Connection, method: "query" | "execute", options
   });
 }
 
+/** The result that the application receives for an emulated statement, such as BEGIN or COMMIT. */
 const OK = { fieldCount: 0, affectedRows: 0, insertId: 0, info: "", serverStatus: 0, warningStatus: 0, changedRows: 0 };
 
 export const mysql2Driver: Driver<mysql.Connection> = {
@@ -95,6 +99,8 @@ export const mysql2Driver: Driver<mysql.Connection> = {
         });
         return deliver(result, command);
       };
+
+    // Closing a proxy must not close the real connection, which the branch still needs.
     const end = (callback?: unknown) => {
       session.release(true);
       if (typeof callback === "function") process.nextTick(callback);
@@ -107,6 +113,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       query: statement("query"),
       execute: statement("execute"),
       ping: (callback: unknown) => statement("query")("SELECT 1", callback),
+      // All of mysql2's remaining operations go through this method, and would bypass the Session.
       addCommand() {
         throw new Error(
           "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may " +
@@ -121,6 +128,9 @@ export const mysql2Driver: Driver<mysql.Connection> = {
   },
 };
 
+/**
+ * Patches mysql2's classes once, so that callbacks keep their async context and no statement bypasses a transaction.
+ */
 export function instrumentMysql2(module: object): void {
   checkVersion("mysql2");
   const { Connection, Pool } = module as { Connection?: ConnectionClass; Pool?: { prototype: object } };
@@ -137,7 +147,7 @@ export function instrumentMysql2(module: object): void {
     refuseEscapes(base, method, "mysql", (error, args) => deliver(Promise.reject(error), commandOf(Connection, args)));
   }
 
-  // A pool passes its callback inside a command.
+  // pool.query() passes its callback inside a Command, where `keepContext` does not see it.
   const { query } = base;
   base.query = function (this: unknown, ...args: unknown[]) {
     if (isCommand(args[0]) && args[0].onResult) args[0].onResult = bind(args[0].onResult);
@@ -145,6 +155,7 @@ export function instrumentMysql2(module: object): void {
   };
 }
 
+/** Makes a pool hand out proxies during a transaction. */
 export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!pool.releaseConnection) {
     throw new TypeError(

@@ -71,7 +71,10 @@ export const pgDriver: Driver<Client> = {
         return deliver(result, args);
       },
 
-      /** Reports the emulated status. The real connection is always in a transaction, so helpers would skip BEGIN. */
+      /**
+       * Reports the status of the application's own transaction: idle, in a transaction, or failed. The real connection
+       * is always in a transaction, so code that checks this status would otherwise skip its BEGIN.
+       */
       getTransactionStatus() {
         if (!session.scope) return "I";
         return session.scope.failed ? "E" : "T";
@@ -83,6 +86,7 @@ export const pgDriver: Driver<Client> = {
   },
 };
 
+/** Patches pg's classes once, so that callbacks keep their async context and no statement bypasses a transaction. */
 export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): void {
   checkVersion("pg");
   if (!markWrapped(pg.Client)) return;
@@ -95,6 +99,7 @@ export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): 
   });
 }
 
+/** Makes a pool hand out proxies during a transaction. */
 export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   if ("connectionParameters" in pool) throw new TypeError("wrap() needs a pool; replace new Client() with new Pool()");
   if (!("idleCount" in pool)) {
@@ -121,6 +126,7 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
 
   Object.assign(pool, {
     connect(callback?: Callback) {
+      // Outside a transaction, `acquire` returns undefined, and the pool's own method is used.
       const standIn = joined.acquire();
       if (!standIn || !callback) return standIn ?? connect(callback);
 

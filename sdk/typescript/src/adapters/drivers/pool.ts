@@ -67,6 +67,8 @@ export function join<Connection extends EventEmitter>(
 
   application.hasWrapped = true;
 
+  // The real pool, as branches use it. Its methods run with an empty async context, because a socket opened by them
+  // would otherwise keep this request's context for good. `slots` limits how many connections holds may occupy.
   const source: Pool<Connection> & LimitedPool = {
     ...driver,
     participant,
@@ -84,8 +86,8 @@ export function join<Connection extends EventEmitter>(
     request.turns.check();
     if (!branch.connection) throw branch.lost;
 
-    // The real pool sees only one checkout per branch, so its listeners would not run again, and a later checkout would
-    // inherit the first one's state, such as its tenant.
+    // Suppose an `acquire` listener sets the tenant on each connection. The real pool sees only the branch's first
+    // checkout, so the listener would not run for a second one, which would silently get the first one's tenant.
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw request.failures.fail(
         "rollback-only",
@@ -106,6 +108,7 @@ export function join<Connection extends EventEmitter>(
 
   return {
     acquire() {
+      // The context is a Request during a transaction, "outside" for outside work, and otherwise undefined.
       const store = context();
       if (typeof store === "object") return store.branch(source).then((local) => createStandIn(store, local));
       if (store === "outside" || !strict) return undefined;
@@ -135,6 +138,7 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
   pool.emit = (event, ...args) => {
     if (event !== "acquire" && event !== "release") return emit(event, ...args);
 
+    // The connection is the event's last argument. The patched driver counts its statements in `usage`.
     const usage = { statements: 0 };
     pooledConnections.set(args.at(-1), usage);
     const hadListeners = emit(event, ...args);

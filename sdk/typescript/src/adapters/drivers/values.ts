@@ -15,6 +15,7 @@ export class Values<T> {
     this.copy = this.#copyOf(values) as T;
   }
 
+  /** Whether the application has since modified a parameter that could not be copied. */
   get changed(): boolean {
     return [...this.#fingerprints].some(([value, before]) => fingerprint(value) !== before);
   }
@@ -40,6 +41,7 @@ export class Values<T> {
 /** The methods that pg and mysql2 use to convert an object to text. */
 const SERIALIZERS = ["toPostgres", "toSqlString", "toJSON", "toString"];
 
+/** Serializes an object roughly as a driver would, so that two results differ if the object has changed. */
 function fingerprint(value: object): string {
   try {
     const own = Object(value).toPostgres?.(JSON.stringify) ?? Object(value).toSqlString?.();

@@ -11,6 +11,8 @@ import { isErrored, Readable } from "node:stream";
 export function watchBody(body: unknown): () => boolean {
   if (body instanceof Response) return watchResponse(body);
   if (body instanceof Readable) return watchReadable(body);
+
+  // A web stream counts as failed only if the application has started to read it, which makes it "disturbed".
   return () => body instanceof ReadableStream && isErrored(body as never) && Readable.isDisturbed(body as never);
 }
 
@@ -19,7 +21,7 @@ function watchResponse(response: Response): () => boolean {
   const streamFailed = watchBody(body);
   let wasRead = false;
 
-  // After a timeout, these methods may reject without touching the stream.
+  // After a timeout, these methods may reject without marking the stream as disturbed, so record their use here.
   for (const name of ["arrayBuffer", "blob", "bytes", "formData", "json", "text"].filter((name) => name in response)) {
     const read = Reflect.get(response, name);
     const value = () => {
@@ -41,6 +43,7 @@ function watchReadable(body: Readable & { req?: { aborted: boolean } }): () => b
   return () => {
     const error = emitted ?? body.errored;
     // Breaking out of a `for await` loop also destroys the stream with an error, but the application never sees it.
+    // That case shows up as an AbortError without a cause, or as an aborted HTTP request.
     const closedEarly = error?.name === "AbortError" ? !error.cause : body.req?.aborted;
     return Boolean(error) && !closedEarly;
   };

@@ -17,12 +17,17 @@ const MAX_BUFFERED = 1 << 20;
  */
 export function bufferResponse(request: IncomingRequest, res: ServerResponse): void {
   const { writeHead, write, end, flushHeaders } = res;
+
+  // The headers that earlier middleware has set. A replacement response keeps these, and drops the handler's.
   const before = res.getHeaders();
   let state: "buffering" | "preparing" | "sent" | "replaced" = "buffering";
+
+  // The recorded calls, the number of body bytes in them, and the status code with which they were made.
   let buffered: (() => void)[] = [];
   let size = 0;
   let status = 0;
 
+  // Sets the status, and makes `headers` the response's only headers.
   const setHead = (code: number, headers: OutgoingHttpHeaders) => {
     res.statusCode = code;
     for (const name of res.getHeaderNames()) if (!(name in headers)) res.removeHeader(name);
@@ -33,6 +38,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
   // Frameworks read `headersSent` and `writableEnded` to see whether the handler has responded, so fake them.
   const pretend = (name: string) => Object.defineProperty(res, name, { value: true, configurable: true });
 
+  // Ends the request's database work, and then sends either the recorded response or its replacement.
   const send = async () => {
     if (state !== "buffering") return;
     state = "preparing";
@@ -56,13 +62,18 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
       setHead(code, { ...headers, ...finished.headers });
     }
 
+    // Replay even after a replacement, so that the writes' callbacks are called. Then resume a writer that has paused.
     for (const replay of buffered.splice(0)) replay();
     if (!res.writableNeedDrain) res.emit("drain");
   };
   // Earlier middleware, such as a session store, may use a pool when the response ends. That work is outside the run.
   const flush = () => void outside(send).catch((error) => res.destroy(error));
 
-  /** Returns a method that calls `buffering` until the request has been prepared, and `original` from then on. */
+  /**
+   * Returns a replacement for one of the response's methods. Until the request has been prepared, it records each call
+   * for replay, and lets `buffering` imitate the method's immediate effects. Afterwards it calls `original`, or
+   * discards the output if the response was replaced.
+   */
   const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {
     const pass = (args: unknown[]) => {
       if (state !== "replaced") return Reflect.apply(original, res, args);
@@ -72,6 +83,8 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     };
     return (...args: unknown[]) => {
       if (state === "sent" || state === "replaced") return pass(args);
+
+      // writeHead needs no replay, because its status and headers are stored on `res`.
       if (original === writeHead) return buffering(args);
       // A changed status means that an error handler has restarted the response, so discard the buffered output.
       if (state === "buffering" && status !== res.statusCode) [buffered, size, status] = [[], 0, res.statusCode];
@@ -82,6 +95,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
 
   Object.assign(res, {
     writeHead: patch(writeHead, ([code, ...rest]) => {
+      // The signature is writeHead(code, [message], [headers]). The headers are an object, pairs or a flat list.
       res.statusCode = code as number;
       if (typeof rest[0] === "string") res.statusMessage = rest.shift() as string;
       const headers = rest[0] ?? rest[1] ?? {};
@@ -97,7 +111,8 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     write: patch(write, (args) => {
       size += Buffer.byteLength(args[0] as string);
       if (typeof args.at(-1) === "function") {
-        // Copy the chunk, because the handler may reuse its buffer once the callback has run.
+        // Call the callback right away, because the handler may wait for it before it ends the response. Copy the chunk
+        // first, since the handler is then free to reuse its buffer.
         if (typeof args[0] !== "string") args[0] = Buffer.from(args[0] as Uint8Array);
         process.nextTick(args.pop() as () => void);
       }
@@ -112,6 +127,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     flushHeaders: patch(flushHeaders, flush),
   });
 
+  // If the caller disconnects, it will never get the receipts, so roll back and release the locks.
   const gone = () =>
     (state === "buffering" || state === "preparing") && request.cancel(new Error("the caller closed the connection"));
   res.once("close", gone);

@@ -17,11 +17,16 @@ import { pipeline } from "node:stream/promises";
 import type { TLSSocket } from "node:tls";
 import { outside } from "../../adapter.js";
 
-/** Forwards the PEER properties of the original connection, which allowlists and `trust proxy` rely on. */
+/**
+ * The header that carries the properties of the client's original connection, listed in PEER, to the other worker. IP
+ * allowlists and `trust proxy` would otherwise see the Unix socket.
+ */
 const PEER_HEADER = "concordat-peer";
 const PEER = ["remoteAddress", "remoteFamily", "remotePort", "localAddress", "localPort", "encrypted"] as const;
 
+/** The socket paths on which this worker is listening. */
 const listening = new Set<string>();
+/** The requests that arrived from another worker, which must not be forwarded again. */
 const relayed = new WeakSet<IncomingMessage>();
 let warned = false;
 
@@ -91,6 +96,8 @@ export async function passToWorker(
   holder: string,
 ): Promise<boolean> {
   const socket = req.socket as Partial<TLSSocket>;
+
+  // Forwarding needs HTTP/1 and an unread body. It would also lose a TLS client certificate.
   const canBeCopied = req.httpVersionMajor === 1 && !req.readableDidRead && !socket.getPeerX509Certificate?.();
   const path = canBeCopied && socketPath(req, holder);
   if (!path) return false;
@@ -107,6 +114,7 @@ export async function passToWorker(
       req.pipe(request({ ...options, createConnection: () => connection }, resolve).on("error", reject));
     });
 
+    // Leave out the hop-by-hop headers, which describe the Unix socket rather than the client's connection.
     const { connection: _, "keep-alive": __, ...headers } = response.headers;
     res.writeHead(response.statusCode ?? 500, response.statusMessage, headers).flushHeaders();
     await pipeline(response, res);

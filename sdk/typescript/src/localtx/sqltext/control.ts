@@ -16,6 +16,7 @@ export interface Control {
   mode: Mode;
 }
 
+// The patterns match a statement's outline: its lowercased words and symbols, separated by single spaces.
 const MODE = `isolation level (?:${ISOLATION_LEVELS.join("|")})|read only|read write|(?:not )?deferrable|with consistent snapshot`;
 const MODES = `(?:(?: ,)? (?:${MODE}))*`;
 const NAME = "(?<name>\\S+)";
@@ -29,6 +30,7 @@ const PATTERNS: [Control["command"], RegExp][] = [
   ["RELEASE", new RegExp(`^release(?: savepoint)? ${NAME}$`)],
 ];
 
+/** Parses the tokens of one command. Returns undefined unless it is a control statement that can be emulated. */
 export function parseControl(tokens: Token[]): Control | undefined {
   const words = outline(tokens);
 

@@ -24,6 +24,7 @@ export function isPlainQuery(command: Token[]): boolean {
     const mayBeCall = words[i + 1] === "(" && token.kind !== "symbol";
     if (!mayBeCall) return true;
 
+    // count() and pg_catalog.count() are built in, but a function in another schema, such as app.count(), is not.
     const isBuiltIn = words[i - 1] !== "." || (words[i - 2] === "pg_catalog" && words[i - 3] !== ".");
     return isBuiltIn && PLAIN_WORDS.has(keyword(token));
   });

@@ -9,11 +9,15 @@ import { isPlainQuery } from "./plain-read.js";
 import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
 
 /**
- * A property of a statement. `control` begins, ends or resets a transaction, and `session` changes session state.
- * `session-lock` takes a lock that the library cannot keep until the global commit. `own-wait` sets its own limit on
- * lock waits, as NOWAIT does.
+ * A property of a statement, as defined by the cases in sdk/testdata/statements.json:
  *
- * See docs/design/libraries/localtx.md, and the cases in sdk/testdata/statements.json.
+ * - `control`: begins, ends or resets a transaction.
+ * - `notify`: uses NOTIFY or LISTEN.
+ * - `advisory-lock`, `advisory-unlock`: acquires or releases a session-level advisory lock in PostgreSQL.
+ * - `session-lock`: takes a lock that the library cannot keep until the global commit, such as GET_LOCK.
+ * - `write`: may write or lock rows.
+ * - `session`: changes the session's state, as SET does.
+ * - `own-wait`: sets its own limit on lock waits, as NOWAIT does.
  */
 export type Trait =
   "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
@@ -21,6 +25,8 @@ export type Trait =
 /** Stands for a setting whose name or scope cannot be determined from the text. */
 export const UNKNOWN_SETTING = "?";
 
+// These patterns match a command's outline: its lowercased words and symbols, separated by spaces, with "?" for
+// anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t".
 const CONTROL: Record<Syntax, RegExp> = {
   postgres:
     /^(begin|commit|end|abort|(start|prepare) transaction|rollback(?!( \w+)? to )|(close|reset|discard) all)( |$)/,
@@ -29,12 +35,14 @@ const CONTROL: Record<Syntax, RegExp> = {
 const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
 const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
 const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
+/** Special forms of SET, mapped to the setting that each one changes. */
 const SETTING_ALIASES = {
   schema: "search_path",
   names: "client_encoding",
   "time zone": "timezone",
   "session authorization": "session_authorization",
 };
+/** The settings that SET SESSION CHARACTERISTICS can change. */
 const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
 
 /**
@@ -86,7 +94,8 @@ export class Statement {
       else this.#readMysql(words);
     }
 
-    // The library can retain a lock only between two SQL strings, not if one string both acquires and releases it.
+    // To keep an advisory lock until the global commit, the library acquires it a second time before the application
+    // unlocks it. If one string does both, there is no chance to do so.
     if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
 
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
@@ -100,6 +109,9 @@ export class Statement {
     return this.traits.has("advisory-lock") || this.traits.has("advisory-unlock");
   }
 
+  /**
+   * Scans the outline of a MariaDB or MySQL command. `:=` and `INTO @` assign user variables, which are session state.
+   */
   #readMysql(words: string): void {
     if (/^lock tables? |\bget_lock \(/.test(words)) this.traits.add("session-lock");
     if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
@@ -129,16 +141,19 @@ export class Statement {
     }
   }
 
+  /** Scans a command that may be NOTIFY, LISTEN, SET or RESET. */
   #readUtility(tokens: Token[]): void {
     const start = outline(tokens.slice(0, 4));
     if (/^(notify|listen|unlisten) /.test(start)) this.traits.add("notify");
     if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
 
+    // The word after SET is not a scope in SET SESSION AUTHORIZATION, or in a dotted name such as local.tenant.
     const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
     const name = settingName(tokens.slice(scope ? 2 : 1));
     for (const each of name === "characteristics" ? CHARACTERISTICS : [name]) this.#addSetting(each, scope === "local");
   }
 
+  /** Scans a call to the function `name`, whose opening parenthesis is at index `open`. */
   #readCall(name: string, tokens: Token[], open: number): void {
     if (name === "pg_notify") this.traits.add("notify");
     if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("advisory-lock");
@@ -146,6 +161,7 @@ export class Statement {
     if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
     if (name !== "set_config") return;
 
+    // The call is set_config(name, value, is_local). If its scope is not a constant, assume both scopes.
     const [setting = "", , isLocal = ""] = argumentsAt(tokens, open).map((argument) => this.#constant(argument));
     if (/^(t|true|on|y|yes|1)$/.test(isLocal)) {
       this.#addSetting(setting, true);

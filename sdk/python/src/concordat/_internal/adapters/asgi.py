@@ -53,8 +53,9 @@ class Middleware:
         self._options = options
         self._is_configured = self._has_started = False
 
-        # Starlette builds its middleware during the lifespan call, where the server would ignore an exception. In that
-        # case, _start configures the middleware again and reports the error properly.
+        # Starlette constructs its middleware when the server first calls the application, for the lifespan protocol.
+        # The server would ignore an exception at that point and start anyway. If an event loop is running, suppress the
+        # error for now: ``_start`` will hit it again, and report it as a failed startup.
         try:
             self._configure()
         except Exception:
@@ -101,6 +102,7 @@ class Middleware:
         await self.app(scope, lambda: self._delay_shutdown(receive), send)
 
     def _start(self, scope: Message) -> None:
+        """Check the configuration once, at lifespan startup or else at the first request."""
         if not self._is_configured:
             self._configure()
 
@@ -113,6 +115,7 @@ class Middleware:
 
     def _obstacle(self, scope: Message) -> str:
         """Return an explanation if the order of Starlette's middleware prevents holds, or "" otherwise."""
+        # Holds require this middleware to be the outermost one, which is the first entry in ``user_middleware``.
         inner = [entry.cls for entry in getattr(scope.get("app", self.app), "user_middleware", ())][1:]
         if type(self) not in inner:
             return ""
@@ -123,10 +126,13 @@ class Middleware:
 
     def _begin(self, scope: Message, receive: Receive) -> Awaitable[IncomingRequest | Reply | None]:
         has_header = Arrival.has_header(scope)
+
+        # Route patterns are relative to the application, so remove the prefix under which it is mounted.
         path = f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
         return self._service.abegin(scope["method"], path, self._arrival(scope, receive) if has_header else None)
 
     def _arrival(self, scope: Message, receive: Receive) -> Arrival:
+        """Describe the request, including the facts about this server that holds depend on."""
         loop = asyncio.get_running_loop()
         arrival = Arrival.from_asgi(scope, lambda: _read_body(receive), scope.get("app", self), loop)
         arrival.service_name, arrival.obstacle = self._default_name, self._obstacle(scope)
@@ -182,8 +188,11 @@ class _Exchange:
         self._send = send
         self._buffered: list[Message] = []
         self._size = 0
+        # True once the request's database work has ended. From then on, messages may go to the server.
         self._started = False
+        # True if the library has sent an error response of its own. The application's messages are then discarded.
         self._replaced = False
+        # The task that watches for a disconnect once the request body has been read.
         self._disconnect: asyncio.Task[Message] | None = None
 
     async def run(self, app: Application) -> None:
@@ -194,9 +203,12 @@ class _Exchange:
             if self._started:
                 raise  # the server aborts the connection, which tells the caller that the response is incomplete
 
+            # Keep a buffered error response, such as the framework's 500 page. A buffered success is no longer true, so
+            # it is replaced.
             status = self._buffered[0]["status"] if self._buffered else 0
-            # A failed run is reported to the caller, so the exception need not be re-raised. A CancelledError then
-            # comes from the library interrupting a statement.
+            # If the library has already failed the run, for example after a deadlock, the exception is only a symptom.
+            # The caller gets the real reason, so the server need not log it. That includes the CancelledError with
+            # which the library interrupts a statement.
             handled = self._request.failed and isinstance(error, Exception | asyncio.CancelledError)
             await self._start(status if status >= 400 else None, () if handled else self._closing)
             await self._flush()
@@ -211,6 +223,11 @@ class _Exchange:
                 self._disconnect.cancel()
 
     async def receive(self) -> Message:
+        """The application's ``receive`` callable.
+
+        After the request body, the only possible message is a disconnect. The library waits for it in the background,
+        so that it can release the request's locks even if the application is not listening.
+        """
         if self._disconnect:
             return await asyncio.shield(self._disconnect)
         message = await self._receive()
@@ -225,11 +242,14 @@ class _Exchange:
         return message
 
     async def send(self, message: Message) -> None:
+        """The application's ``send`` callable, which buffers the response."""
         if not self._buffered and not self._started and message["type"] != "http.response.start":
             return await self._send(message)  # such as early hints
 
         self._buffered.append(message)
         self._size += len(message.get("body", b""))
+
+        # A complete response waits until the application returns. Only a large or streamed one is sent earlier.
         if not message.get("more_body"):
             return None
         if not self._started:
@@ -246,6 +266,10 @@ class _Exchange:
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:
+        """Prepare, hold or roll back the work. Then add the receipts to the buffered response, or replace it.
+
+        ``status`` is None if the application produced no usable response. ``headers`` are added to the response.
+        """
         self._started = True
         self._request.pattern = repr(self._scope.get("route"))  # Starlette's route shows its path and handler name
         if reply := await self._request.aend(status, self._buffered_headers()):

@@ -33,6 +33,7 @@ _SET_TRANSACTION = re.compile(
 )
 _UNSEEN = Statement({"write"})  # stands for driver operations whose SQL the library cannot inspect
 
+# The kinds of statement that cannot run in a branch, with the error message for each.
 _REFUSALS: dict[Trait, str] = {
     "control": (
         "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
@@ -77,6 +78,7 @@ class Connection:
         self._next_isolation: Isolation | None = None
 
     def __getattr__(self, name: str) -> Any:
+        """Forward other attributes to the driver's connection, taking precautions for those that can send SQL."""
         attribute = getattr(self._driver, name)
         if name.startswith("tpc_") or name in ("transaction", "pipeline", "executescript"):
             raise Error(f"the driver's {name} cannot be part of a run: use an ordinary transaction of the ORM")
@@ -88,14 +90,23 @@ class Connection:
         return attribute
 
     def lend(self, statement: Statement = _UNSEEN) -> None:
-        """Begin the transaction before exposing the raw driver, whose statements would otherwise commit separately."""
-        # With asyncpg, no transaction exists until SQLAlchemy sends a statement, so the application expects autocommit.
+        """Get ready for a driver operation that bypasses this proxy.
+
+        The branch and its savepoint are normally begun by the first statement. This method goes through those steps for
+        an imaginary ``statement``, because the operation would otherwise run outside the branch and commit immediately.
+        """
+        # With asyncpg, SQLAlchemy sends BEGIN only with its first statement. Until then, an application that uses the
+        # driver directly expects autocommit, so the operation must not become part of a local transaction.
         is_unused = not (self._transaction and self._transaction.last_statement)
         with self.statement(statement, alone=is_unused and "asyncpg" in type(self._driver).__name__):
             pass
 
     def lend_driver(self) -> None:
-        """Like ``lend``, for when the application is about to send SQL that the library cannot inspect."""
+        """Like ``lend``, for when the application is about to send SQL that the library cannot inspect.
+
+        That SQL might change the session. If the branch stays open for another call (a hold), that call will fail
+        rather than inherit unknown settings.
+        """
         self.lend()
         self.branch.unrestorable_session = (
             "that call used the underlying driver connection, where the library cannot see a SET: send its statements "
@@ -103,8 +114,13 @@ class Connection:
         )
 
     def for_cursor(self, driver: Any, is_used: bool) -> Any:
-        """Return the value of ``cursor.connection``, which would be ``driver`` without this library."""
-        if not is_used:  # after a statement, the ORM itself reads this attribute to collect notices
+        """Return the value of ``cursor.connection``: the real connection (``driver``) if that is safe, or this proxy.
+
+        ``is_used`` says whether the cursor has executed a statement.
+        """
+        # Access through an unused cursor suggests that the application wants to send SQL itself. After a statement, it
+        # is usually just the ORM collecting the server's notices.
+        if not is_used:
             self.lend()
         if self.request.hold:
             # The branch stays open for later calls, which would inherit any SET sent on the raw connection.
@@ -117,7 +133,8 @@ class Connection:
         if not self.branch.connected:  # another request may be using the driver's connection by now
             self.request.state.check()
 
-        # An unbuffered or server-side cursor would block the other statements of the request, or the prepare.
+        # An unbuffered or server-side cursor would block the request's other statements, or the prepare. Remove the
+        # arguments that ask for one, so that the application gets an ordinary cursor.
         args = tuple(arg for arg in args if self.branch.database.blocks and _is_buffered(arg))
         options = {key: value for key, value in options.items() if key not in ("name", "server_side")}
         cursor = self._driver.cursor(*args, **options)
@@ -168,9 +185,14 @@ class Connection:
         return self.autocommit and not self._transaction
 
     def statement(self, statement: Statement, alone: bool = False) -> AbstractContextManager[None]:
-        """Return a context in which the driver may run a statement."""
+        """Return a context manager in which the driver may run a statement. Raise if it is not allowed.
+
+        With ``autocommit``, the statement commits on its own, whatever the connection's mode.
+        """
         request = self.request
         request.state.check()
+
+        # The code belongs to another request or is inside ``outside()``, but its statement would join this run.
         if context.get() not in (request, None):
             raise Error("this session or connection takes part in a run: open another for other work", request.id)
         for trait, refusal in _REFUSALS.items():
@@ -193,6 +215,8 @@ class Connection:
         return statement.savepoint is not None and self._savepoint(*statement.savepoint)
 
     def _set_transaction(self, isolation: Isolation | None, access: str | None) -> bool:
+        """Emulate SET TRANSACTION, and return False if it must be sent too. ``access`` is "only", "write" or None."""
+        # Outside a transaction, PostgreSQL ignores the command, while MariaDB and MySQL apply it to the next one.
         if self._commits_each_statement:
             if not self.branch.dialect.set_transaction_applies_to_next:
                 return True
@@ -201,6 +225,8 @@ class Connection:
 
         transaction = self.begin()
         transaction.isolation = isolation or transaction.isolation
+
+        # The library applies the access mode at the first statement. Leave any later change to the database.
         if access and transaction.last_statement:
             return False
         if access:
@@ -208,6 +234,7 @@ class Connection:
         return True
 
     def _savepoint(self, verb: str, name: str) -> bool:
+        """Emulate SAVEPOINT, RELEASE or ROLLBACK TO. Return False if the database should reject it instead."""
         savepoints, transaction = self._scheduler.savepoints, self.begin()
         if transaction.aborted and verb != "rollback":
             return False  # let PostgreSQL report the error
@@ -225,12 +252,14 @@ class Connection:
 class Cursor:
     """Wraps a driver's cursor, so that every statement goes through ``Connection.statement``."""
 
-    concordat_joined = True  # a marker that, unlike the class, is visible through the ORM's cursor wrappers
+    # Lets the Django adapter recognize this proxy. isinstance would not work, because Django wraps the cursor again.
+    concordat_joined = True
     _connection: Connection
     _cursor: Any
     _last: Statement | None
 
     def __init__(self, connection: Connection, cursor: Any) -> None:
+        # Bypass __setattr__, which forwards to the driver's cursor.
         vars(self).update(_connection=connection, _cursor=cursor, _last=None)
 
     def __getattr__(self, name: str) -> Any:
@@ -269,6 +298,7 @@ class Cursor:
         return self._run(self._analyze(query), self._cursor.executemany, query, *args, **options)
 
     def stream(self, query: Any, *args: Any, **options: Any) -> Iterator[Any]:
+        # Fetch all rows now, because an unfinished stream would block the request's other statements.
         with self._connection.statement(self._analyze(query)):
             return iter(list(self._cursor.stream(query, *args, **options)))
 
@@ -284,8 +314,9 @@ class Cursor:
             self._cursor.close()
             return
 
-        # Closing makes the driver read the remaining results. The ORM would swallow an error among them.
-        # Only blocking drivers take the lock, because SQLAlchemy may close an async cursor outside its greenlet.
+        # In MariaDB and MySQL, a statement such as CALL can return several results, and the driver reads the remaining
+        # ones on close. The ORM would swallow an error among them, so the library must fail the run itself. Only
+        # blocking drivers take the lock, because SQLAlchemy may close an async cursor where waiting is impossible.
         with branch.lock if branch.database.blocks else nullcontext():
             try:
                 self._cursor.close()

@@ -16,7 +16,10 @@ _SQLALCHEMY, _CELERY = f"{__package__}.sqlalchemy.sessions", f"{__package__}.cel
 
 
 def install_guards() -> None:
-    """Install guards for the frameworks that the application has imported so far."""
+    """Install guards for the frameworks that the application has imported so far.
+
+    Each guard is a module that installs itself when it is imported.
+    """
     if "sqlalchemy" in sys.modules and _SQLALCHEMY not in sys.modules:
         with suppress(ImportError):  # the installed SQLAlchemy is too old
             importlib.import_module(_SQLALCHEMY)

@@ -64,6 +64,8 @@ def _as_one_call(client: Any) -> Any:
 
 
 class _Selector:
+    """Replaces the client's method for choosing a transport, and wraps whichever transport that method returns."""
+
     def __init__(self, client: Any, select: Any) -> None:
         self._client = client
         self._select = select
@@ -73,6 +75,7 @@ class _Selector:
 
 
 def _has_content(request: Any) -> bool:
+    """Return whether the request body is in memory, so that the request can be sent more than once."""
     try:
         return request.content is not None
     except RuntimeError:  # the body is a stream
@@ -97,7 +100,10 @@ def _without_header(request: Any) -> Any:
 
 
 class _WatchedStream:
-    """Notifies the call if reading the body fails. With ``client.stream``, that happens after ``send`` returns."""
+    """Notifies the call if reading the response body fails. With ``client.stream``, that is after ``send`` returns.
+
+    The application then believes that the call failed, so the service's writes must not commit.
+    """
 
     def __init__(self, stream: Any, call: OutgoingCall) -> None:
         self._stream = stream
@@ -110,7 +116,8 @@ class _WatchedStream:
     async def __aiter__(self) -> AsyncIterator[bytes]:
         chunks = aiter(self._stream)
         while True:
-            # Yield outside the block, because asyncio may cancel a generator that the application has abandoned.
+            # Keep the yield outside the block. asyncio may cancel an abandoned generator at its yield, which must not
+            # count as a failed read.
             with self._call.reading_body():
                 chunk = await anext(chunks, None)
             if chunk is None:
@@ -138,6 +145,8 @@ def _watch_body(response: Any, call: OutgoingCall) -> Any:
 
 
 class _Transport:
+    """Wraps an httpx transport, and routes its requests through OutgoingCall during a transaction."""
+
     def __init__(self, client: Any, transport: Any) -> None:
         self._client = client
         self._transport = transport
@@ -156,6 +165,8 @@ class _Transport:
             return Answer(response, response.status_code, receipts, response.read, response.close)
 
         call = _current_call()
+
+        # With holds, the request may have to be resent to another replica, so load a streamed body into memory.
         if call.holding:
             request.read()
         response = call.send(
@@ -193,6 +204,7 @@ class _Transport:
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
         """Build a new request, because the application may reuse the original outside the run."""
+        # The request that ends a hold is an empty OPTIONS request. For any other, overwrite it with the original.
         sent = type(request)("OPTIONS", request.url)
         if not transmission.ends_hold:
             vars(sent).clear()
@@ -203,6 +215,7 @@ class _Transport:
         if self._client.is_closed:
             sent.headers["Connection"] = "close"
 
+        # Cap each of the connect, read, write and pool timeouts at the time that the library allows.
         limit = transmission.timeout
         timeouts = request.extensions.get("timeout", {})
         limited = {step: limit if seconds is None else min(seconds, limit) for step, seconds in timeouts.items()}

@@ -42,7 +42,8 @@ def wrap(session: SessionT) -> SessionT:
         # Inside a run, the adapter adds a fresh one.
         request.headers.pop(TRANSACTION_HEADER, None)
 
-        # requests follows a redirect by calling this method again.
+        # requests follows a redirect by calling this method again, with allow_redirects=False. That nested request is
+        # part of the call in progress, so it must not start a new OutgoingCall.
         outer = OutgoingCall.current()
         follows_redirect = outer and outer.redirected and options.get("allow_redirects") is False
         with OutgoingCall() if in_transaction() and not follows_redirect else nullcontext():
@@ -53,6 +54,8 @@ def wrap(session: SessionT) -> SessionT:
 
 
 class _Adapter:
+    """Wraps a transport adapter, and routes its requests through OutgoingCall."""
+
     def __init__(self, adapter: BaseAdapter) -> None:
         self._adapter = adapter
 
@@ -94,7 +97,10 @@ class _Adapter:
 
 
 def _watch_body(raw: Any, call: OutgoingCall) -> None:
-    """Notify the call if reading a streamed body fails. ``raw`` is a urllib3 response or any file-like object."""
+    """Notify the call if reading a streamed body fails. ``raw`` is a urllib3 response or any file-like object.
+
+    The application then believes that the call failed, so the service's writes must not commit.
+    """
     for name in "read", "read1":
         if hasattr(raw, name):
             setattr(raw, name, call.reading_body()(getattr(raw, name)))
@@ -109,7 +115,10 @@ def _watch_body(raw: Any, call: OutgoingCall) -> None:
 
 
 def _is_connect_error(error: Exception) -> bool:
-    """Check urllib3's underlying error, because requests also raises ConnectionError for broken connections."""
+    """Return whether no connection was established, so that the request is safe to resend.
+
+    requests raises ConnectionError for broken connections too, so only urllib3's underlying error can tell.
+    """
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return isinstance(reason, NewConnectionError | ConnectTimeoutError)
 
@@ -132,6 +141,7 @@ def _with_body_in_memory(request: requests.PreparedRequest) -> requests.Prepared
 
 
 def _limit(timeout: Any, limit: float) -> Any:
+    """Cap the application's connect and read timeouts at ``limit`` seconds."""
     if timeout is not None and not isinstance(timeout, int | float | tuple):  # a urllib3 Timeout object
         return timeout
     pair = timeout if isinstance(timeout, tuple) else (timeout, timeout)

@@ -30,6 +30,7 @@ def install() -> None:
         raise RuntimeError(f"{versions.needs('starlette')}, which sends responses in another way")
     _watch_exceptions()
 
+    # Patch every subclass that overrides __call__, such as StreamingResponse and FileResponse.
     classes = [Response]
     while classes:
         response_class = classes.pop()
@@ -71,7 +72,9 @@ def _watch_responses(response_class: Any) -> None:
 
 
 def _join(response: Response) -> Response:
-    # Starlette sends the response of an exception handler from within its except block.
+    """Report any exception that led to this response, and postpone its background tasks. Return what to send."""
+    # Starlette sends an exception handler's response from inside its except block, so the exception is still visible
+    # here. An HTTPException with a status below 400 is a way to redirect, not a failure.
     error = sys.exc_info()[1]
     is_redirect = isinstance(error, HTTPException) and error.status_code < 400
     if error and not is_redirect:

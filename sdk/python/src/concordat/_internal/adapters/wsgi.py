@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
+# The environ key for the URL rule that Flask matched, which lets warnings be logged once per route.
 _PATTERN = "concordat.pattern"
 
 StartResponse = Callable[..., Any]
@@ -68,6 +69,7 @@ class Middleware:
             self._service.check_key()
             self._has_served = True
 
+        # WSGI decodes the path as Latin-1, whereas routers match it as UTF-8.
         path = environ.get("PATH_INFO", "").encode("latin-1", "replace").decode(errors="replace")
         arrival = self._arrival(environ) if Arrival.has_header(environ) else None
         request = self._service.begin(environ["REQUEST_METHOD"], path, arrival)
@@ -78,6 +80,7 @@ class Middleware:
         if request:
             return _Exchange(request).run(self.app, environ, start_response)
 
+        # An ordinary request counts as outside work, which is allowed even on a strict pool.
         with outside():
             body = self.app(environ, start_response)
         return _Body(body, outside) if _is_computed(body, environ) else body
@@ -160,6 +163,7 @@ class _Exchange:
         self._headers: list[tuple[str, str]] = []
         self._buffered: list[bytes] = []
         self._body = _Body((), request.context)
+        # True once buffering has ended, after which the application can no longer restart its response.
         self._started = False
 
     def run(self, app: Application, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
@@ -169,7 +173,9 @@ class _Exchange:
                 self._body = _Body(app(environ, self._start), request.context)
             self._buffer()
         except BaseException as error:
-            handled = request.failed and isinstance(error, Exception)  # the caller handles a failed run
+            # If the library has already failed the run, for example after a deadlock, the exception is only a symptom.
+            # Reply with the real reason, so that the caller can retry. Any other exception goes to the server.
+            handled = request.failed and isinstance(error, Exception)
             reply = request.end(None, responds=handled)
             self.close()
             if reply and handled:
@@ -178,6 +184,8 @@ class _Exchange:
 
         self._started = True
         request.pattern = environ.get(_PATTERN, "")
+
+        # Prepare, hold or roll back. If the work cannot commit, the library's reply replaces the response.
         if reply := request.end(int(self._status[:3]), self._headers):
             self.close()
             return _reply(start_response, reply)
@@ -188,6 +196,10 @@ class _Exchange:
         return self
 
     def _start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], None]:
+        """The application's ``start_response`` callable, which only records the status and headers.
+
+        An error handler may call it a second time, with ``exc_info``, to replace the response (PEP 3333).
+        """
         if exc_info and self._started:
             raise exc_info[1]
         if exc_info:

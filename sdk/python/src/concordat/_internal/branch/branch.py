@@ -9,6 +9,9 @@ so that it can be undone separately.
 
 A *watched* branch belongs to a service that has callbacks waiting for the outcome. Services never contact the cluster,
 so the service polls the database to learn whether this branch committed.
+
+Comments below say that a statement *looks like* a write if its text suggests so. Only the database knows for sure,
+because even a SELECT can write through a stored function.
 """
 
 from __future__ import annotations
@@ -86,9 +89,11 @@ class Branch(ABC):
         self.lock = database.new_lock(state)
 
         self.connected = False
+        # True once the database transaction has begun. Unlike ``is_open``, it stays True after the transaction ends.
         self.begun = False
         self.watched = False  # the service will poll for this branch's outcome, in order to run callbacks
         self.watched_until = 0  # when that polling ends, in Unix milliseconds; set just before the prepare
+        # The name of the prepared transaction, in the form ID:RUN:QUALIFIER.
         self.name = ""
         self.receipt = ""  # set while the branch is, or may be, prepared
         self.one_phase: OnePhaseOutcome | None = None  # set once the database is asked to commit in one phase
@@ -96,16 +101,21 @@ class Branch(ABC):
 
         self.is_open = False  # a database transaction is open, and can be rolled back
         self._broken: BaseException | None = None  # the error that left the connection in an unknown state
+        # While an application statement is running, the function that cancels it.
         self._interrupt: Callable[[], object] | None = None
+        # The library's statements that are queued to be sent before the next query.
         self._deferred: list[str] = []
         self._isolation: Isolation | None = None  # None means the session's default level
+        # True if the application has set its own lock timeout, and therefore expects lock timeout errors.
         self._limits_own_waits = False
         self._looked_like_write = False  # a statement of this request looked like a write
         self._made_query = False  # some call sent a statement other than INSERT, UPDATE, DELETE or REPLACE
+        # True if the application declared that this branch shares no rows with the run's other branches.
         self._independent = False
         self.twin: Database | None = None  # another pool for the same database, used by the same request or hold
         self._failure: Failure | None = None  # the run's failure, if this database caused it
         self.is_writer = False  # a statement of this or an earlier call looked like a write
+        # True if a statement has changed the session's state, for example with SET.
         self.changed_session = False
         # True if the database lists settings to monitor, or a statement changed a setting that must be restored.
         self.tracks_settings = False
@@ -126,6 +136,7 @@ class Branch(ABC):
         self.rolled_back_locking_read = False
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
+        """Call a blocking method in a way that suits the driver: directly, on another thread, or in a greenlet."""
         return await self.database.run(self.state.runtime, functools.partial(method, *args))
 
     @property
@@ -145,7 +156,8 @@ class Branch(ABC):
             if self.connected:
                 return
 
-            # Waiting for a pool can deadlock just like waiting for a row, unless the run holds no locks yet.
+            # A run that holds locks could deadlock here, if all the pool's connections are waiting for those locks. It
+            # therefore waits only briefly, and then fails with a conflict, which can be retried.
             wait = state.remaining() if holds_nothing else state.connection_timeout
             try:
                 with Bound(OUTSIDE):
@@ -206,6 +218,8 @@ class Branch(ABC):
     def _end(self, commit: bool | None) -> None:
         if not self.connected:
             return
+
+        # Assume that the connection must be discarded, until it has been cleaned up successfully.
         self.connected, self._give_back = False, self.lease.discard
         self._was_interrupted = self.is_open and self._broken is not None
 
@@ -218,7 +232,8 @@ class Branch(ABC):
                 if self._failure:
                     self._failure.participant = self._participant_name()
 
-                # In a hold, rolling back a call may also have undone the application's own reset of a setting.
+                # Do not reuse a held connection whose session was changed. Even if the application reset the setting,
+                # rolling back one of the calls may have undone that reset.
                 may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
                 if not self._broken and not may_leak and self._restore_connection():
                     self._give_back = self.lease.release
@@ -284,6 +299,7 @@ class Branch(ABC):
         """Make the branch ready for the next call, or record a failure. Return whether this call left any writes."""
         try:
             with last_turn:
+                # A branch whose outcome will be polled must exist, even if the handler sent no statement.
                 if succeeded and self.connected and self.watched and not self.is_open:
                     self.begin(None)
                 if not (self.is_open and self._in_call):
@@ -301,6 +317,7 @@ class Branch(ABC):
             return True
 
     def has_steps_from(self, step: int) -> bool:
+        """Return whether the given step, or a later one, has used this branch."""
         return any(later >= step for later in self._steps)
 
     def rewind(self, step: int) -> bool:
@@ -330,6 +347,7 @@ class Branch(ABC):
         return self.is_open and not self._broken and not self.state.failure
 
     def check(self) -> None:
+        """Raise if the run has failed or the connection is broken."""
         self.state.check_failure()
         if self._broken:
             raise self._lost()
@@ -384,6 +402,7 @@ class Branch(ABC):
         try:
             yield
         except Exception as error:
+            # A lock timeout normally fails the run, but not if the application asked for it, as with NOWAIT.
             expects_timeout = self._limits_own_waits or "own-wait" in statement.traits
             if not (expects_timeout and CONFLICTS.get(error_code(error)) == LOCK_TIMEOUT):
                 self.notice(error)
@@ -473,6 +492,7 @@ class Branch(ABC):
         return ""
 
     def resume_settings(self, suspended: str) -> None:
+        """Reapply the settings that ``suspend_settings`` returned."""
         return None
 
     def end_shared_reads(self) -> None:
@@ -514,6 +534,7 @@ class Branch(ABC):
         raise NotImplementedError  # test mode ignores the option
 
     def _take_connection(self) -> None:
+        """Configure a newly acquired connection for the branch."""
         return None
 
     def _restore_connection(self) -> bool:
@@ -525,6 +546,7 @@ class Branch(ABC):
         return None
 
     def _call_has_written(self) -> bool:
+        """Ask the database whether the current request has written."""
         return False
 
     def _participant_name(self) -> str:
@@ -554,6 +576,7 @@ class Branch(ABC):
 
     @contextmanager
     def _sending(self) -> Iterator[None]:
+        """Wrap one of the library's own statements. Fail the run if a stored routine rejects a lock or a setting."""
         if self._broken:
             raise self._lost()
         try:
@@ -577,6 +600,7 @@ class Branch(ABC):
         return rows
 
     def fail(self, failure: Failure) -> None:
+        """Fail the run, and remember that this database was the cause, so that the report can name it."""
         self.state.fail(failure)
         if self.state.failure is failure:
             self._failure = failure
@@ -592,6 +616,10 @@ class Branch(ABC):
         )
 
     def _lost(self) -> Error:
+        """Fail the run because the connection is broken, and return the exception to raise.
+
+        In a hold, this is a conflict, so that a retry can redo the earlier calls.
+        """
         message = f"the branch was lost with its connection or its transaction: {self._broken!r}"
         if self.step is not None or self.held:
             return self.state.fail(self.state.failure or lost_hold(message, self._broken))
@@ -605,11 +633,15 @@ class Branch(ABC):
         (L3).
         """
         state = self.state
+
+        # There is nothing to record if no write can follow, if the application has declared the branch independent, or
+        # if the branch was prepared and so has not ended.
         is_exempt = not state.reports_reads or state.failure or self._independent or self.receipt
         level = self._isolation or parse_level(self.lease.setting("isolation_level"))
         if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
             return
 
+        # If the level prevents lost updates in this database, the routine returns its participant names, joined by "+".
         argument = f"'{level.lower()}'" if level else "NULL"
         try:
             with self.fragile():
@@ -630,6 +662,7 @@ class Branch(ABC):
         return self._question("branch_outcome", f"'{self.name}', {self.watched_until}")
 
     def _question(self, routine: str, argument: str) -> str:
+        """Return the SQL that calls one of Concordat's stored routines and fetches its result."""
         return f"SELECT concordat.{routine}({argument})"
 
     def _raise_if_second_call(self, error: Exception) -> None:
@@ -651,6 +684,7 @@ class Branch(ABC):
         return self.dialect.session_level(self.lease, self.query)
 
     def _require(self, isolation: Isolation | None) -> None:
+        """Fail the run if the open branch's level is weaker than ``isolation``. None means the session's default."""
         if self._isolation in (isolation, "SERIALIZABLE"):
             return
         actual, wanted = self.level(), isolation or self._session_level()
@@ -709,9 +743,11 @@ class Branch(ABC):
                 self.note_protected_reads()
 
     def _settle(self, commit: bool) -> bool:
+        """Commit or roll back the prepared branch, and return whether it is known to be settled."""
         try:
             self._end_prepared("COMMIT" if commit else "ROLLBACK")
         except Exception as error:
+            # The database's agent may have got there first. In that case, check whether its commit has finished.
             if error_code(error) not in SETTLED_BY_AGENT:
                 raise
             return commit and self.query(self._outcome_query())[0][0] == "committed"

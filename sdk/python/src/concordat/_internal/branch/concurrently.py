@@ -40,13 +40,18 @@ async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: B
 
 
 def _share_with_workers(jobs: list[_Job]) -> None:
-    """Run all jobs. This thread works from the front of the list, and any free workers from the back."""
+    """Run all jobs. This thread works from the front of the list, and any free workers from the back.
+
+    Offering a job does not guarantee that a worker takes it, so this thread calls ``run`` on every job. For a job that
+    a worker has started, that call just waits.
+    """
     try:
         for job in reversed(jobs[1:]):
             workers.offer(job.run_unless_busy)
         for job in jobs:
             job.run()
     except BaseException:  # raised by a signal handler or a gevent timeout
+        # Finish every job before propagating the exception, so that no connection is released while still in use.
         for job in jobs:
             job.run()
         raise

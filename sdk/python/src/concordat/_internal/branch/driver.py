@@ -35,6 +35,7 @@ class Lease:
     """A connection reserved for one branch. Any thread may use it and return it."""
 
     connection: Any
+    # ``release`` returns the connection to its pool for reuse, and ``discard`` closes it.
     release: Callable[[], object]
     discard: Callable[[], object]
     pooled: Any = None  # the pool's own wrapper for the connection, for use by the adapter

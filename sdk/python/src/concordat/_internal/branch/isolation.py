@@ -18,7 +18,9 @@ def parse_level(value: object) -> Isolation | None:
     """Convert a driver's or database's representation of an isolation level to its standard SQL name."""
     if value is None:
         return None
-    if type(value) is int:  # psycopg2
+
+    # psycopg2 numbers the levels from 1 (READ COMMITTED) to 3 (SERIALIZABLE), and uses 4 for READ UNCOMMITTED.
+    if type(value) is int:
         return LEVELS[value % 4]
     name = re.sub("[_-]", " ", str(getattr(value, "name", value)).upper())
     return next((level for level in LEVELS if level == name), None)

@@ -6,6 +6,9 @@ stored function. To find out, this module compares the session's *write counters
 after the work.
 
 Every query here sets its own row limit, which overrides the session's sql_select_limit.
+
+Where the two products need different SQL, the queries use executable comments: only MariaDB runs /*M! ... */, and only
+MySQL runs /*!80000 ... */.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ _COUNTERS = (
 )
 _READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1"
 
-# Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters.
+# Returns "ON" if REPEATABLE READ prevents lost updates, which only MariaDB can do. MySQL gets a constant instead,
+# because SHOW VARIABLES would change its write counters.
 _SNAPSHOT_ISOLATION = (
     "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
     " /*!80000 SELECT 'OFF' LIMIT 1 */"
@@ -63,22 +67,28 @@ MYSQL: Final[Dialect] = _MySQL()
 
 
 class MySQLBranch(Branch):
+    """A branch that runs as an XA transaction. The base class documents the methods that are overridden here."""
+
     keeps_first_snapshot = True
 
     _participant = ""
+    # In a hold, whether one of the previous calls wrote.
     _earlier_call_wrote = False
     _first_counters: object = None  # the write counters before the request's first statement
     _counters: object = None  # the latest write counters, cached until the application's next statement
+    # True once the branch has been prepared, committed in one phase, or ended as read-only.
     _succeeded = False
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
+        # If the branch is held, this makes the next call fail instead of inheriting the changed session.
         if "session" in statement.traits:
             self.unrestorable_session = (
                 "MariaDB and MySQL cannot restore what SET or USE has changed: pass the value as a parameter, use one "
                 "pool for each database, or merge the calls"
             )
 
+        # Take a baseline before the first read. After an obvious write, the branch must be prepared in any case.
         may_only_read = not self._looked_like_write and "write" not in statement.traits
         if may_only_read and self._first_counters is None:
             self._first_counters = self.write_counters()
@@ -185,6 +195,7 @@ class MySQLBranch(Branch):
         if self.database.is_mariadb:
             statements = [f"BEGIN NOT ATOMIC {'; '.join(statements)}; END"]
 
+        # Set the receipt first, because the branch may be prepared even if the batch reports an error.
         self.receipt = f"{self._participant}={self.name}"
         try:
             self._batch(*statements)
@@ -229,7 +240,8 @@ class MySQLBranch(Branch):
         return not self.changed_session
 
     def _stop_statement(self) -> None:
-        # The server would otherwise keep running the statement, and keep holding the branch's locks.
+        # The server would otherwise keep running the statement, and keep holding the branch's locks. The branch's
+        # session holds a named lock that matches the last part of its name, so IS_USED_LOCK returns the id to kill.
         self.database.query(f"KILL IS_USED_LOCK('{self.name.split(':', 2)[2]}')")
 
     def _roll_back(self) -> None:
@@ -241,7 +253,7 @@ class MySQLBranch(Branch):
             if not self.receipt or error_code(error) != NEEDS_AUTOCOMMIT:
                 raise
             self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then rejected the branch
-        # Skip the check for session locks, whose error would be mistaken for a failed rollback.
+        # The argument skips the check for leftover session locks, whose error would be mistaken for a failed rollback.
         self.query(self._call("end_branch(true)"))
 
     def _end_prepared(self, verb: str) -> None:

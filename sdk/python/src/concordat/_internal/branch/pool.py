@@ -28,6 +28,7 @@ T = TypeVar("T")
 class Database:
     """A connection pool. Adapters implement ``lease``, and override the waiting methods for asyncio drivers."""
 
+    # True for a blocking driver, and False for an asyncio driver.
     blocks = True
 
     def __init__(self, dialect: Dialect, participant: str | None, refusal: str) -> None:
@@ -44,13 +45,15 @@ class Database:
         # Information cached for all branches of this pool.
         self.name = ""  # the database's name, if it is needed to locate the routines
         self.is_mariadb = False  # set together with ``name``
-        # The last receipt (the name of a prepared branch) issued on each driver connection, from which the next one can
-        # be derived. A restart or failover invalidates a receipt, but it also closes the connection, so the stale entry
-        # is not used.
+        # In PostgreSQL, the last receipt issued on each driver connection. The next branch derives its own receipt from
+        # it, instead of asking the database. Receipts become invalid after a restart or failover, but so does the
+        # connection, so a stale entry is not used.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        # The participant name to use in failure reports: as configured, or else as last returned by the database.
         self.reported_participant = participant or ""
-        # Set permanently once the database reports that the table concordat.setting lists settings for the library to
-        # monitor. This is an Event so that copies of this object share it.
+        # Set once the database reports that an administrator has listed settings that stored functions may change, such
+        # as a tenant id. Every later branch then monitors those settings. This is an Event rather than a bool, so that
+        # copies of this object share it.
         self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:
@@ -62,7 +65,10 @@ class Database:
         return None
 
     def is_twin_of(self, other: Database) -> bool:
-        """Return whether ``other`` is a different pool that is configured for the same participant."""
+        """Return whether ``other`` is a different pool that is configured for the same participant.
+
+        A request cannot use both pools, because a run may have only one branch in each database.
+        """
         is_same = self.address and (self.address, self.participant) == (other.address, other.participant)
         return bool(is_same) and other is not self
 
@@ -71,10 +77,11 @@ class Database:
         raise NotImplementedError
 
     def new_lock(self, state: RunState) -> AbstractContextManager[object]:
+        """Return the lock that guards one branch's connection."""
         return threading.RLock()
 
     def worker(self) -> object:
-        """Return the current thread or task, which is blocked whenever one of its statements waits."""
+        """Return the current thread or task. The library compares these values, so that none waits for itself."""
         return threading.current_thread()
 
     def wait(self, future: futures.Future[None], seconds: float) -> None:

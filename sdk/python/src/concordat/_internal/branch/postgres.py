@@ -82,16 +82,20 @@ def _has_left_transaction(driver: Any) -> bool:
 
 
 class PostgresBranch(Branch):
+    """A branch that ends with PREPARE TRANSACTION. The base class documents the methods that are overridden here."""
+
     saves_settings = shares_reads = True
     cached_subtransactions = 64
 
+    # The driver's autocommit mode before the branch took the connection.
     _had_autocommit = True
 
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
     _lost_locks = False  # an earlier call released row locks that the caller believes are still held
 
     _uses_session_locks = False  # a statement's text acquires or releases a session lock
-    _transferred_locks = False  # the prepare attempted transfer_locks, and the transaction may have ended
+    # True once transfer_locks has been sent with the prepare or commit, which may have ended the transaction.
+    _transferred_locks = False
     _kept_locks = ""  # the last result of the routine keep_locks
     _locks_changed = False  # a session lock may have been acquired or released since that result
     _exempt_locks: str | None = None  # the locks that a borrowed connection already held; None until queried
@@ -117,7 +121,9 @@ class PostgresBranch(Branch):
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""
         try:
-            if statement.names_transaction_lock:  # afterwards, pg_locks could not tell this lock from older ones
+            # List the older locks before the application takes a transaction-level advisory lock, because pg_locks does
+            # not distinguish that kind from a session-level one.
+            if statement.names_transaction_lock:
                 self._find_exempt_locks()
             if statement.names_session_lock or self._locks_changed:
                 self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
@@ -180,16 +186,25 @@ class PostgresBranch(Branch):
         return self._savepoint_has_written(len(self._steps))
 
     def _savepoint_has_written(self, depth: int) -> bool:
+        """Ask whether anything has written inside the savepoint at ``depth``.
+
+        Depth 0 is the whole branch. Each call in a hold adds a level, and the current local transaction adds one more.
+        """
         return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
 
     def _end_call(self, wrote: bool) -> None:
-        # Ask the database, because a stored function's writes are not visible in the SQL text.
+        """End a call in a hold, and guard against row locks that were released too early.
+
+        Suppose a handler reads a balance with SELECT FOR UPDATE, and then closes its ORM session, which rolls back.
+        PostgreSQL releases the lock, but the caller believes that the row is still locked. If the next call wrote the
+        new balance, it could overwrite a concurrent update, so later writes fail the run.
+        """
+        # ``admit`` has rejected the obvious writes. Ask the database about writes made by stored functions.
         if wrote and self._lost_locks and self._call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-        # Remember if this call locked rows and then released them by rolling back. The caller believes that they are
-        # still locked, so a write in a later call could lose an update. A locking read sets ``wrote`` unless the call
-        # failed, in which case the caller cannot rely on its locks anyway.
+        # Remember whether this call released such locks. A locking read sets ``wrote`` unless the call failed, and the
+        # caller cannot rely on a failed call's locks anyway.
         if wrote and self.rolled_back_locking_read:
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
@@ -226,13 +241,14 @@ class PostgresBranch(Branch):
             if error_code(error) != LISTS_SETTINGS or self.tracks_settings:
                 raise
 
-            # Begin again, this time tracking settings. No application statement has run, so the error can stay hidden.
+            # begin_branch reported that this database has settings to monitor, whose values must be saved first. Begin
+            # again with that extra step. No application statement has run, so the error can stay hidden.
             self.database.lists_settings.set()
             self._abort()
             self._send_begin(isolation, then)
 
     def _lock_key(self) -> int:
-        """Return the key of the run's advisory lock. This must match the stored routine lock_key."""
+        """Return the key of the advisory lock that identifies the run. It must match the stored routine lock_key."""
         digest = hashlib.sha256(f"{self.state.id}:{self.state.run}".encode()).digest()
         return int.from_bytes(digest[:8], "big", signed=True)
 
@@ -259,7 +275,8 @@ class PostgresBranch(Branch):
             else:
                 self._end_read()
         except Exception as error:
-            self.database.last_receipts.clear()  # for the whole pool, because a retry may get another connection
+            # The cached receipts may predate a failover. Clear them all, because a retry may get another connection.
+            self.database.last_receipts.clear()
             self._explain(error)
             raise
 
@@ -293,6 +310,7 @@ class PostgresBranch(Branch):
         self._send_ending("CALL concordat.end_read_only_branch()", "COMMIT")
 
     def _send_ending(self, *ending: str) -> None:
+        """Send the queued statements and then ``ending``, which prepares or commits the transaction."""
         if self._uses_session_locks:  # even if _kept_locks is empty, the last statement may have acquired a lock
             self.defer(f"CALL concordat.transfer_locks({self._lock_arguments()})")
             self._transferred_locks = True
@@ -302,6 +320,8 @@ class PostgresBranch(Branch):
         self.is_open = False
 
     def _explain(self, error: Exception) -> None:
+        """Record a failure with specific advice, if the prepare failed for a well-known reason."""
+        # 53200 is out_of_memory, which PostgreSQL reports when max_prepared_transactions is reached.
         if error_code(error) == "53200":
             self.fail(
                 Failure(ConflictError, f"the database has no room for another prepared transaction: {error}", error)
@@ -323,12 +343,15 @@ class PostgresBranch(Branch):
         """Return a receipt for the branch, or None if the branch only read and need not be prepared."""
         state, last = self.state, self.database.last_receipts.get(self.lease.driver)
         is_sure_to_prepare = self._changed_rows or state.header.serializable
-        # Save a round trip by deriving the receipt from the connection's previous one. mark_branch verifies it.
+        # Save a round trip by deriving the receipt from the connection's previous one. A receipt has the form
+        # PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, in which PARTICIPANT and OWNER stay the same. mark_branch verifies it.
         if last and is_sure_to_prepare:
             participant, owner = last.partition("=")[0], last.split(":")[2]
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
 
+        # name_branch returns NULL if the branch only read. It skips a slow look at pg_locks unless ``may_lock`` is
+        # true.
         even_if_only_read = str(self.is_prepared_even_if_only_read).lower()
         may_lock = str(self.is_writer or self._uses_session_locks).lower()
         receipt: str | None = self.query(f"SELECT concordat.name_branch({even_if_only_read}, {may_lock})")[0][0]
@@ -347,7 +370,7 @@ class PostgresBranch(Branch):
                 self._end_prepared("ROLLBACK")
 
     def _end_transaction(self) -> None:
-        """Roll back, and release the request's session locks before a pooler can switch to another session."""
+        """Roll back, and release the request's session locks, which survive a rollback."""
         # Locks that predate the request, such as those from a connect hook, must be kept.
         has_taken_none = not self._uses_session_locks or (self.lease.borrowed and self._exempt_locks is None)
         if has_taken_none:
@@ -359,6 +382,9 @@ class PostgresBranch(Branch):
         else:
             release = "SELECT pg_catalog.pg_advisory_unlock_all()"
 
+        # A pooler such as PgBouncer may switch to another session as soon as the transaction ends. Either send both
+        # statements together, or keep a transaction open with AND CHAIN. The latter would fail if a failed prepare has
+        # already ended the transaction.
         if self._transferred_locks or self.lease.takes_batches:
             self._batch("ROLLBACK", release)
         else:

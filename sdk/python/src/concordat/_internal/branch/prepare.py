@@ -30,6 +30,9 @@ def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
             branch.watched_until = int(1000 * (time.time() + branch.state.remaining() + MARKER_LIFE))
         if branch.is_open:
             branch.send_prepare()
+
+            # If the branch only read, it has now ended, and its isolation level no longer prevents lost updates. Record
+            # that, so that a later call in the run cannot write to this database.
             branch.note_protected_reads()
 
 
@@ -47,14 +50,18 @@ def commit_in_one_phase(branch: Branch, last_turn: AbstractContextManager[None],
 
 @contextmanager
 def _recording_failure(branch: Branch, goal: str) -> Iterator[None]:
+    """Turn an exception into the most specific failure that applies. ``goal`` is "prepared" or "committed"."""
     try:
         yield
     except Exception as error:
+        # This records conflicts, such as a deadlock or a serialization failure.
         branch.notice(error)
         if error_code(error) in NOT_READY:
             branch.state.unavailable = True
         if branch.state.header.serializable and error_code(error) in READ_ONLY_SESSION:
             branch.refuse_read_only()
+
+        # The work of a hold's earlier calls was lost with the connection. A retry of the whole run can redo it.
         if branch.held and not branch.state.failure and is_disconnection(error):
             branch.fail(lost_hold(f"its database connection was closed: {error}", error))
         if not branch.state.failure:

@@ -50,15 +50,18 @@ class RunState:
 
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
+        # True if a branch has written in so many savepoints that PostgreSQL slows down, which causes a warning.
         self.has_many_subtransactions = False
-        # The databases that were read at an isolation level that prevents lost updates, in branches that have ended. A
-        # write by another branch would lack that protection, and must fail the run (L3).
+        # The databases that this run must no longer write to. Each was read at an isolation level that prevents lost
+        # updates, in a branch that has since ended. A write in a new branch could overwrite a concurrent update without
+        # the database noticing (L3).
         self.protected_reads: set[str] = set()
         self.before_vote: list[Callable[[], object]] = []  # final checks, run only if the request would succeed
 
         self.failure: Failure | None = None
         self._failed_in_nested_function = False
-        self.unavailable = False  # a database or service was unavailable; used only in the report (L14)
+        # True if a database or service was unavailable, so that a failure is reported to the cluster as an outage.
+        self.unavailable = False
         self.ended = False  # the request accepts no more work
         self.voted = False  # ``failure`` can no longer change
 
@@ -94,7 +97,11 @@ class RunState:
                 self.forbid(f"a nested transaction function failed: {raised!r}", raised)
 
     def failure_overrides(self, raised: BaseException) -> bool:
-        """Return whether to raise the run's failure in place of the transaction function's own exception."""
+        """Return whether to raise the run's failure in place of the transaction function's own exception.
+
+        The recorded failure is usually the root cause, as when an ORM has wrapped a deadlock error. The application's
+        exception is kept if the only failure is that a nested function raised, or if it is a cancellation or an exit.
+        """
         return self.failure is not None and not self._failed_in_nested_function and isinstance(raised, Exception)
 
     def check(self) -> None:

@@ -9,8 +9,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-# "control" begins, ends or resets a transaction, and "session" changes session state. "session-lock" takes a lock that
-# the library cannot keep until the global commit. "own-wait" sets its own limit on lock waits, as NOWAIT does.
+# What a statement's text says that it does:
+#
+# - control: begins, ends or resets a transaction.
+# - notify: uses NOTIFY or LISTEN.
+# - advisory-lock, advisory-unlock: acquires or releases a session-level advisory lock in PostgreSQL.
+# - session-lock: takes a lock that the library cannot keep until the global commit, such as GET_LOCK.
+# - write: may write or lock rows.
+# - session: changes the session's state, as SET does.
+# - own-wait: sets its own limit on lock waits, as NOWAIT does.
 Trait = Literal["control", "notify", "session-lock", "advisory-lock", "advisory-unlock", "write", "session", "own-wait"]
 
 UNKNOWN: Final = "?"  # stands for a setting whose name or scope cannot be determined from the text
@@ -23,6 +30,7 @@ class Statement:
     traits: set[Trait] = field(default_factory=set)
     local: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the transaction
     session: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the session
+    # True if the text contains the word "isolation", and so may change the session's default level.
     mentions_isolation: bool = False
     names_transaction_lock: bool = False  # the text acquires a transaction-level advisory lock in PostgreSQL
     # A PostgreSQL query that is very unlikely to have side effects, as defined by sdk/testdata/plain-reads.json.
@@ -39,6 +47,7 @@ class Statement:
 
     @property
     def is_locking_read(self) -> bool:
+        """Whether this is a SELECT that takes locks, such as SELECT FOR UPDATE."""
         return "write" in self.traits and self.outline.lstrip("( ").startswith("select ")
 
     @property

@@ -40,6 +40,7 @@ class OrdinaryBranch(Branch):
         self._end_prepared("ROLLBACK")
 
     def _end_prepared(self, verb: str) -> None:
+        """Commit or roll back. Nothing was really prepared, so this ends the open transaction or savepoint."""
         connection = self.lease.connection
         if self.lease.in_transaction:
             if verb == "ROLLBACK":

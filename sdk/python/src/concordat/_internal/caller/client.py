@@ -251,6 +251,7 @@ def transaction(
 
 
 def _name(function: Callable[..., Any]) -> str:
+    """Return the default transaction name: the function's qualified name, or a lambda's file and line."""
     while isinstance(function, functools.partial):
         function = function.func
 
@@ -262,6 +263,7 @@ def _name(function: Callable[..., Any]) -> str:
 
 
 def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transaction:
+    """Set up the retry loop for one invocation, using a simulated cluster in test mode."""
     if mode := testmode.active:
         attempts = Attempts(runtime, options, in_test_mode=True)
         return Transaction(attempts, CommitterInTestMode(mode, attempts), [], Deadlocks())
@@ -287,6 +289,7 @@ async def _arun(client: Client | None, options: Options, function: Callable[[], 
 
 
 async def _join(request: Request, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Any:
+    """Run a nested transaction function as part of the active transaction, if its options are compatible."""
     if options.id:
         advice = (
             "let the outermost caller choose it, or use concordat.outside() if this function may commit independently"
@@ -294,6 +297,7 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
         raise Error(f"a nested transaction joins the run, so it cannot choose the id; {advice}", request.id)
     request.state.check()
 
+    # ``tickets`` is None unless the outermost function enabled holds.
     if options.hold and request.header.tickets is None and not request.in_test_mode:
         raise request.state.forbid(
             "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost one"

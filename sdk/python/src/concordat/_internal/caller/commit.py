@@ -3,6 +3,9 @@
 A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and has
 the services' branches committed, while the caller commits its own. The hard case is a Submit that fails: it may have
 taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
+
+``Attempts.requested_commit`` tracks this uncertainty. It is set just before a commit is requested, and cleared only
+when a rollback is certain.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ def _aborted(id: str, answer: Json) -> AbortedError:
 
 
 def _outcome(id: str, answer: Json) -> Outcome:
+    """Return the outcome in the cluster's response, or raise if the transaction may have committed only in part."""
     heuristic = answer.get("heuristic", "HEURISTIC_NONE")
     if heuristic != "HEURISTIC_NONE":
         advice = "a branch was lost or settled by hand, so an operator must check the data"
@@ -42,6 +46,7 @@ class Committer:
     def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
         self._cluster = cluster
         self._attempts = attempts
+        # The id that the application chose as an idempotency key, or None if the library generates the ids.
         self._chosen_id = attempts.options.id
         self.report = Report(cluster, attempts)
 
@@ -68,6 +73,7 @@ class Committer:
             try:
                 answer = await self._cluster.check(self._attempts.runtime, id, deadline)
             except ClusterError as error:
+                # The other transaction with this id may have committed, so the error must not suggest a rollback.
                 if seen_undecided or error.reason == "MAY_HAVE_COMMITTED":
                     raise self._unknown(error) from error.__cause__
                 raise
@@ -91,6 +97,7 @@ class Committer:
         try:
             answer = await self._submit(id, {"since": since, "branches": branches}, tries, self._attempts.deadline)
         except ClusterError as error:
+            # ``unanswered`` means that some transmission failed in a way that may still have taken effect.
             raise (self._unknown(error) if tries.unanswered else self._failed(error)) from error.__cause__
         return self._result(id, answer)
 
@@ -98,6 +105,7 @@ class Committer:
         """Commit or roll back a run, and run its callbacks. Return None if it was rolled back without a Submit."""
         result, rolled_back = None, False
         try:
+            # Phase one: prepare the run's branches. A run that qualifies for a one-phase commit commits here instead.
             prepared = await run.vote(succeeded)
             if run.one_phase is OnePhaseOutcome.UNKNOWN:
                 raise self._unknown_in_one_phase(run)
@@ -119,10 +127,13 @@ class Committer:
                 await self._roll_back(run)
                 rolled_back = True
             elif not self._attempts.requested_commit.in_one_phase:
+                # A Release is safe even after a Submit, because the cluster ignores it if it has decided to commit.
                 await self._release(run)
             raise
         finally:
             await run.close()
+
+            # Let the adapters reset their ORM sessions, for a retry or for the code that follows the transaction.
             for reset in run.after_run:
                 await reset(result is not None)
             if rolled_back:
@@ -134,11 +145,12 @@ class Committer:
         return result
 
     async def _roll_back(self, run: Run) -> None:
+        """Roll back a run that has sent no Submit, and have the cluster roll back its branches in services."""
         self._attempts.requested_commit = None
         await run.close(commit=False)
 
-        # A failed one-phase commit leaves no branch, but its Release warns the leader that the database may be refusing
-        # branches (F3).
+        # A failed one-phase commit leaves no branch. Send a Release anyway, because it alerts the leader that the
+        # database may be refusing branches, as it does after a failover (F3).
         may_have_left_branches = run.called or run.own_receipts()
         if may_have_left_branches or run.one_phase is OnePhaseOutcome.ROLLED_BACK:
             await self._release(run)
@@ -156,6 +168,7 @@ class Committer:
         return error
 
     async def _commit(self, run: Run) -> Result[None]:
+        """Submit a prepared run, and apply the cluster's decision to the caller's own branches."""
         if not run.all_receipts() and not run.payloads:
             return Result(None, run.id)
 
@@ -167,6 +180,7 @@ class Committer:
             "own_receipts": own,
             "branches": run.payloads,
         }
+        # A successful Submit waits for the services' branches to commit. An outcome learned by ``_recover`` does not.
         try:
             answer, others_awaited = await self._submit(run.id, body, tries, self._attempts.deadline), True
         except ClusterError as error:
@@ -193,7 +207,8 @@ class Committer:
         if not tries.sent:
             await run.close(commit=False)
 
-        # A proxy may have duplicated a Submit that was sent, so roll back only if the Release confirms the abort.
+        # Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the
+        # cluster to roll the run back, and act on the outcome that it reports.
         outcome = await self._release(run)
         if outcome == "COMMIT":
             participants = [*map(participant_of, run.receipts), *(branch["participant"] for branch in run.payloads)]
@@ -210,6 +225,8 @@ class Committer:
         """Return the exception to raise for a Submit that definitely did not commit."""
         self._attempts.requested_commit = None
         self.report.is_logged = False
+
+        # The cluster's error says whether a new run may succeed, for example after a database failover.
         if error.details.get("action") != "RETRY":
             self.report.note_failure("CLUSTER_ERROR")
             return error
@@ -225,7 +242,10 @@ class Committer:
         body = {"id": id, "wait": "COMPLETED", "chosen_id": self._chosen_id is not None, **body}
         # Allow at least 1 s. A Submit with no time to finish would only make the outcome unknown.
         deadline = max(deadline, time.monotonic() + 1)
-        tries.stop_runs = not body["branches"]  # a Submit with payloads may just be waiting for a slow vote
+
+        # If this Submit gets no response, the cluster is probably down, so new runs should wait. That does not follow
+        # for a Submit with payloads, which may just be waiting for a slow participant.
+        tries.stop_runs = not body["branches"]
 
         self._attempts.requested_commit = RequestedCommit(id)
         answer = await self._cluster.submit(self._attempts.runtime, body, deadline, tries)
@@ -235,6 +255,7 @@ class Committer:
         return answer
 
     async def _release(self, run: Run) -> str | None:
+        """Ask the cluster to roll back the run. Return "COMMIT" or "ABORT", or None if the outcome is not known."""
         # Wait for 1 s, and then keep trying in the background. Giving up would leave the locks until the run's timeout.
         return await self._attempts.runtime.wait(self._send_release(run), 1)
 
@@ -249,6 +270,7 @@ class Committer:
         return answer.get("outcome")
 
     def _result(self, id: str, answer: Json) -> Result[None]:
+        """Return the Result for a commit, or raise the error for an abort."""
         if _outcome(id, answer) is Outcome.ABORT:
             self._attempts.requested_commit = None
             error = _aborted(id, answer)

@@ -26,6 +26,7 @@ class Report:
         self._attempts = attempts
         self._last_failure: Json = {}
 
+        # The id and the outgoing calls of the most recent run.
         self.last_id = ""
         self.last_calls = CallLog()
         self.was_raised_by_function = False  # the final exception came from the application's function
@@ -53,6 +54,8 @@ class Report:
 
     async def send_rollback(self, error: BaseException) -> None:
         """Report a rollback that the cluster has not logged, so that ``tx list`` and the console can show it."""
+        # These errors mean that the cluster knows the outcome, or that it may not be a rollback. If the application's
+        # function raised one, however, it concerns some other transaction, and this one did roll back.
         has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
         is_unlogged_rollback = self.last_id and not self.is_logged and not self._attempts.requested_commit
         if not is_unlogged_rollback or (has_other_outcome and not self.was_raised_by_function):
@@ -63,6 +66,8 @@ class Report:
             self.note_failure("CANCELED")
 
         sending = self._cluster.report(self._attempts.runtime, self.last_id, self._body_with_calls())
+
+        # Send in the background after a cancellation, which should not be delayed.
         if cancelled:
             self._attempts.runtime.spawn(sending)
         else:

@@ -41,6 +41,7 @@ from .run import Attempts, RetryError, Run, payload_branch
 
 T = TypeVar("T")
 
+# How many times to retry after a proxy appears to have delivered a call twice. See ``_is_repeated_call``.
 _MAX_REPEATED_CALLS = 3
 
 _warnings = Warnings()
@@ -83,23 +84,30 @@ class Transaction:
     """One invocation of a Client method, including all its retries."""
 
     def __init__(self, attempts: Attempts, committer: Committer, keys: Sequence[str], deadlocks: Deadlocks) -> None:
+        """``attempts`` contains the options and the retry count, and ``committer`` talks to the cluster.
+
+        ``keys`` are the signing keys. ``deadlocks`` is the client's list of transaction names that appear to deadlock.
+        """
         self._attempts = attempts
         self._committer = committer
         self._report = committer.report
         self._keys = keys
         self._deadlocks = deadlocks
         self._chosen_id = attempts.options.id
-        # A signal handler can raise before ``with Bound(...)`` has restored the context, so keep a copy to restore.
+        # The context to restore after a run. A ``with`` block normally does that, but an exception from a signal
+        # handler can interrupt its cleanup, and would leave the thread inside a finished run.
         self._outer_context = context.get()
 
         self._repeated_calls = 0
         self._last_error: Error | None = None
 
     def complete(self, step: Step[T]) -> T:
-        """Drive ``run`` or ``submit`` on this thread, making sure that no exception hides a possible commit.
+        """Execute the coroutine from ``run`` or ``submit`` on this thread, and never let an exception hide a commit.
 
-        A signal handler can raise inside any function call, even a context manager's ``__exit__``. This method
-        therefore uses a plain try statement, and its callers must return without making any further call.
+        Suppose a task queue's time limit raises an exception from a signal handler just after the commit. The
+        application would assume a rollback and repeat the work, so it must get an UnknownOutcomeError instead. Such an
+        exception can occur inside any function call, even a context manager's ``__exit__``. This method therefore uses
+        a plain try statement, and its callers must return without making any further call.
         """
         try:
             return drive(step)
@@ -168,7 +176,9 @@ class Transaction:
                 span.end(failed, name=report["name"], id=id, retries=report["retries"], failure=failure)
 
     async def _retry(self, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
+        """Call ``once(id, since)`` until it stops raising RetryError, or no retries or time are left."""
         while True:
+            # Wait for a leader. ``since`` is the cluster's current log index, which the commit request must include.
             with self._starting_run():
                 prefix, since = await self._committer.admit()
             if self._chosen_id and not self._chosen_id.startswith(prefix):
@@ -180,7 +190,7 @@ class Transaction:
             except RetryError as retry:
                 error = self._last_error = retry.error
 
-            # The first retry in test mode may be forced, and must not depend on the time spent in a debugger.
+            # Test mode can force one retry. Skip the deadline check for it, as the test may have paused in a debugger.
             if self._attempts.in_test_mode and self._attempts.may_retry and not self._attempts.retries:
                 self._attempts.retries += 1
                 continue
@@ -191,6 +201,8 @@ class Transaction:
             self._attempts.retries += 1
             await self._attempts.runtime.sleep(pause)
 
+        # The cluster may have refused the run because a concurrent invocation committed the same id. In that case, this
+        # raises AlreadyCommittedError instead of the conflict.
         if self._chosen_id and isinstance(error.__cause__, ClusterError):
             with suppress(ClusterError):
                 await self._committer.await_unused(self._chosen_id)  # another call may have committed it
@@ -202,7 +214,11 @@ class Transaction:
 
     @contextmanager
     def _starting_run(self) -> Iterator[None]:
-        """Report the last run's error if a retry had too little time left to reach the cluster."""
+        """Wrap the requests to the cluster that precede a run.
+
+        If they fail because a retry started just before the deadline, the cluster is not to blame. Raise the conflict
+        that caused the retry instead.
+        """
         try:
             yield
         except ClusterError:
@@ -231,6 +247,8 @@ class Transaction:
         if run.state.has_many_subtransactions:
             _warnings.log_once(MANY_SUBTRANSACTIONS, self._attempts.options.name, self._attempts.options.name, id)
 
+        # Commit or roll back. This continues in the background if our task is cancelled, and setting ``cancelled`` then
+        # stops it from requesting a commit, unless it already has.
         try:
             result = await self._attempts.runtime.shield(self._committer.end(run, succeeded=raised is None))
         except BaseException:
@@ -240,6 +258,7 @@ class Transaction:
         if result:
             return replace(result, value=value)
 
+        # The run was rolled back. Raise the function's own exception, unless the library has recorded a deeper cause.
         if raised and not run.state.failure_overrides(raised):
             self._report.was_raised_by_function = True
             self._report.note_failure("UNAVAILABLE" if run.state.unavailable else "APPLICATION_ERROR")

@@ -61,13 +61,17 @@ def payload_branch(participant: str, payload: object) -> Json:
 
 
 class Run(Request):
+    """The request in which the caller's function runs."""
+
     is_caller = True
 
     def __init__(self, attempts: Attempts, keys: Sequence[str], deadlocks: Deadlocks, id: str, since: str) -> None:
+        """``deadlocks`` lists the transactions that need a short lock timeout. ``since`` is the cluster's log index."""
         options = attempts.options
         timeout = min(options.timeout, attempts.deadline - time.monotonic())
         if attempts.in_test_mode:
             timeout = _TEST_TIMEOUT
+        # True if the transaction's overall deadline leaves this run less than its full timeout.
         self.cut_short = timeout < options.timeout
         if self.cut_short:
             limit = "the deadline: raise the deadline option, or do less work in the transaction"
@@ -79,6 +83,8 @@ class Run(Request):
             min(timeout, options.timeout), age, attempts.may_retry, options.name in deadlocks
         )
 
+        # Build the header that calls to services will carry. An empty dictionary of tickets asks them to hold their
+        # branches open between calls.
         times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)
         self.in_test_mode = attempts.in_test_mode
         holds = options.hold and not self.in_test_mode
@@ -90,6 +96,7 @@ class Run(Request):
         self._attempts = attempts
         self.since = since
         self.payloads: list[Json] = []
+        # Set if the application's task is cancelled while the run is ending.
         self.cancelled = False
 
         # An id chosen by the application works as an idempotency key only if the cluster logs the commit. A
@@ -108,6 +115,7 @@ class Run(Request):
         return next((branch.one_phase for branch in self.branches), None)
 
     async def _prepare(self) -> None:
+        """Prepare as usual or, if the run qualifies, commit its only branch right away."""
         if not self.ends_in_one_phase:
             await super()._prepare()
             return
@@ -115,6 +123,8 @@ class Run(Request):
         self._check_obstacles()
         if not self.state.failure:
             [only] = self.schedulers.values()
+
+            # ``last_turn`` ends any local transactions that are still open, and locks the connection.
             await only.branch.run(commit_in_one_phase, only.branch, only.last_turn(), self._check_before_commit)
 
     def _check_before_commit(self) -> None:

@@ -30,6 +30,7 @@ class CommitterInTestMode(Committer):
         return Outcome.COMMIT
 
     async def admit(self) -> tuple[str, str]:
+        """Return an empty id prefix and a dummy log index, without waiting for a leader."""
         return "", "0"
 
     async def await_unused(self, id: str) -> None:
@@ -37,6 +38,7 @@ class CommitterInTestMode(Committer):
             raise AlreadyCommittedError(f"another call has already committed {id}", id)
 
     async def _release(self, run: Run) -> str | None:
+        """Do nothing, because there are no prepared branches for a cluster to roll back."""
         return None
 
     async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:

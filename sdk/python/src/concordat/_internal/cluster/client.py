@@ -31,8 +31,8 @@ TRY_TIMEOUT = 5.0
 class Tries:
     """Accumulates what is known about the failed tries of one request."""
 
-    # Set by the sender to make new transactions wait while this request is unanswered. They would otherwise acquire
-    # locks, and then probably get no decision either (L8).
+    # An input, unlike the other fields. If True, new transactions wait while this request is unanswered, because they
+    # would acquire locks and then probably get no decision either (L8).
     stop_runs: bool = False
     # A failed try got as far as connecting to a node.
     sent: bool = False
@@ -47,9 +47,11 @@ class Cluster:
         self.nodes = nodes
         self._status: Status | None = None
         self._doubted = 0.0  # a Status requested before this time is stale
+        # The node whose request failed most recently, which the next search avoids.
         self._failed: Node | None = None
         self._search_locks: dict[int, threading.Lock] = {}  # keyed by process id
         self._detectors: dict[int, FailureDetector] = {}  # keyed by process id
+        # The time and the error of the last search that found no usable node.
         self._last_miss: tuple[float, TryError] | None = None
         self._unanswered: set[object] = set()  # one token for each unanswered Submit that is being resent
 
@@ -58,7 +60,10 @@ class Cluster:
         self._doubted, self._failed = time.monotonic(), failed
 
     async def admit(self, runtime: Runtime, deadline: float) -> Status:
-        """Wait for a leader before a transaction starts, since it would otherwise hold locks with no decision (L8)."""
+        """Wait until the cluster has a leader, and return its Status. Call this before starting a transaction.
+
+        Without a leader, the transaction's prepared branches would hold their locks with no way to get a decision (L8).
+        """
         if not self.nodes:
             raise ClusterError(
                 "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "
@@ -105,6 +110,8 @@ class Cluster:
                     timeout = min(TRY_TIMEOUT, max(0.001, deadline - time.monotonic()))
                     return await runtime.block(functools.partial(self._try, status, path, content, timeout))
                 except TryError as error:
+                    # ``status`` is None if the search for a node failed, so that nothing was sent. In that case, keep
+                    # the error from the last real try, which is more informative.
                     last = error if status else last or error
 
                 if status and tries:
@@ -135,6 +142,7 @@ class Cluster:
         return detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
 
     def _fresh(self) -> Status | None:
+        """Return the cached Status, unless it is more than 10 s old or ``doubt`` has invalidated it."""
         status = self._status
         return status if status and status.asked > max(self._doubted, time.monotonic() - 10) else None
 
@@ -150,6 +158,8 @@ class Cluster:
         try:
             if status := self._fresh():
                 return status
+
+            # If another thread's search failed while this one waited for the lock, share its error.
             if self._last_miss and self._last_miss[0] > arrived:
                 raise self._last_miss[1]
             try:
@@ -168,6 +178,9 @@ class Cluster:
 
         found: Status | None = None
         errors = []
+
+        # Collect responses until the leader has answered. Only the leader reports "ready", but any other node that
+        # returns a Status can forward requests to it.
         while questions and not (found and found.body.get("ready") and found.node is not failed):
             # Once a usable node is known, wait only briefly, so that a hung node does not delay every run.
             answered, questions = futures.wait(questions, 0.1 if found else None, futures.FIRST_COMPLETED)

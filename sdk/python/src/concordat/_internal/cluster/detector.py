@@ -4,6 +4,9 @@ A machine that dies does not close its connections. A request to it would wait f
 transaction holds its locks. Slowness alone does not prove a failure, however, because a commit request may be waiting
 for a participant's vote. While a request is slow, the detector therefore polls every node for its Status, which names
 the current leader.
+
+The request is abandoned, so that the client can resend it elsewhere, if another node has become the leader, or if its
+node has stopped responding while others still do.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ class FailureDetector:
         raise TryError(f"{status.node.url}: {given_up.result()}")
 
     def _join(self, given_up: Future[str], status: Status) -> None:
+        """Register a slow request, and start the polling thread if it is not running."""
         with self._mutex:
             self._waiting[given_up] = status
             if not self._running:
@@ -80,6 +84,7 @@ class FailureDetector:
             for node in self._nodes:
                 self._unanswered[node] += 1
                 if self._unanswered[node] == _SILENT_AFTER:
+                    # The idle connections may all lead to a dead machine, so make the next probe reconnect.
                     node.close()
             return True
 
@@ -88,6 +93,7 @@ class FailureDetector:
         try:
             news = node.status()
         except TryError as error:
+            # Even an HTTP error shows that the node is alive.
             if error.status:
                 with self._mutex:
                     del self._unanswered[node]

@@ -61,6 +61,7 @@ class Status:
 
     @property
     def cluster(self) -> str:
+        """The cluster's identity. The timeline distinguishes a cluster restored from a backup from the original."""
         return f"{self.body['cluster_id']}/{self.body['timeline']}"
 
     def send(self, path: str, content: bytes | None, timeout: float) -> Json:
@@ -70,6 +71,8 @@ class Status:
 
 
 class Node:
+    """One URL of the cluster, with its credentials and a pool of idle connections."""
+
     def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
         if "?" in url:  # the query string may contain a secret, and the URL appears in error messages
             raise ValueError(f"remove the query string from the URL of the node {url.partition('?')[0]}")
@@ -103,12 +106,14 @@ class Node:
         return Status(self, body, asked)
 
     def send(self, path: str, body: bytes | None, headers: dict[str, str], timeout: float) -> Json:
+        """Send one request, and return its JSON response or raise TryError. It is a POST if it has a body."""
         deadline = time.monotonic() + timeout
         try:
             connection = self._reuse() or self._connect(timeout)
         except OSError as error:
             raise TryError(f"{self.url}: {error}", sent=False) from error
 
+        # Give the node 90% of the remaining time, so that its own timeout error can still reach us.
         left = max(0.001, deadline - time.monotonic())
         headers = {**headers, "Content-Type": "application/json", "Request-Timeout": f"{int(left * 900) or 1}ms"}
         if self._token:
@@ -135,6 +140,7 @@ class Node:
         raise TryError(f"{self.url}: {message}", status=response.status, details=(answer or {}).get("details"))
 
     def _reuse(self) -> http.client.HTTPConnection | None:
+        """Return an idle connection that is still open, if there is one."""
         if self._process != os.getpid():  # after a fork, the connections belong to the parent
             self._process, self._idle = os.getpid(), []
         while True:
@@ -178,6 +184,7 @@ def _verify_role(sock: socket.socket) -> None:
     """Reject a server whose certificate belongs to a client or participant, since the same CA signs those too."""
     certificate: Any = sock.getpeercert() if isinstance(sock, ssl.SSLSocket) else {}
     for kind, name in certificate.get("subjectAltName", ()):
+        # Concordat's certificates name their owner as spiffe://DOMAIN/ROLE/NAME.
         parts = name.split("/")
         if kind == "URI" and parts[0] == "spiffe:" and len(parts) == 5 and parts[3] != "node":
             raise ssl.SSLCertVerificationError(f"the server is not a node: its certificate names {name}")

@@ -28,6 +28,7 @@ from ..wire.trace import missing_trace_headers
 
 R = TypeVar("R")
 
+# After this many misses, the hold is considered lost.
 _MAX_MISSES = 256
 _MAX_CONNECT_FAILURES = 16  # after this many consecutive failures, the whole service is considered down
 
@@ -105,6 +106,7 @@ class Exchange:
     url: str
     headers: Mapping[str, str]  # the headers set by the application
     transmit: Callable[[Transmission], Any]
+    # Whether ``transmit`` can be called again, which requires the request body to be in memory.
     repeatable: bool
     is_connect_error: Callable[[Exception], bool] | None
 
@@ -124,16 +126,23 @@ class Exchange:
 
         The deadline is a ``time.monotonic()`` value.
         """
+        # The request that ends a hold (``header.end``) is built from scratch, so it needs the application's headers
+        # too.
         headers = {**(self.headers if header.end else {}), **missing_trace_headers(self.headers)}
         if header.tickets is not None:
+            # A load balancer can hash this header to send all of a run's calls to the same replica.
             headers[RUN_HEADER] = f"{state.id}:{state.run}"
 
+        # Wait for a busy service for at most half of the remaining time. ``misses`` lists the replicas that responded
+        # with 421, and ``rejections`` counts the responses with 429.
         patience = (time.monotonic() + deadline) / 2
         misses: list[str] = []
         rejections = 0
         while True:
             answer, receipts = await self._send_until_connected(state, header, headers, deadline)
 
+            # The status alone could come from the application or a gateway. Only the signed header, "elsewhere REPLICA"
+            # or "busy", proves that no handler ran.
             verdict, _, holder = (receipts.value if receipts else "").partition(" ")
             if (answer.status, verdict) == (421, "elsewhere") and header.tickets:
                 await discard(answer)
@@ -148,7 +157,8 @@ class Exchange:
                     state.unavailable = True
                 return answer, receipts
 
-            # A load balancer that picks a replica per connection would keep choosing the same one, so reconnect.
+            # Three misses in a row at one replica, or repeated rejections, suggest that the load balancer picks a
+            # replica per connection. Close the connection after each response, so that it picks again.
             is_stuck = misses[-3:] == [holder] * 3 or rejections >= 2
             if is_stuck:
                 headers["Connection"] = "close"
@@ -156,7 +166,11 @@ class Exchange:
     async def _send_until_connected(
         self, state: RunState, header: TransactionHeader, headers: dict[str, str], deadline: float
     ) -> tuple[Answer[Any], ReceiptsHeader | None]:
-        """Send the request. In a hold, resend it if connecting fails: the balancer may have picked a dead replica."""
+        """Sign and send the request, and verify the response header.
+
+        If the run has holds and no connection can be established, try again. The load balancer may have picked a dead
+        replica, while the replica with the hold is still alive.
+        """
         patience = (time.monotonic() + deadline) / 2
         failures = 0
         while True:
@@ -176,6 +190,7 @@ class Exchange:
             return answer, _refusal(answer) or ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
 
     async def _after_miss(self, misses: int, deadline: float) -> None:
+        """Raise UndeliverableError if it is time to give up looking for the replica with the hold."""
         if misses >= _MAX_MISSES or time.monotonic() >= deadline:
             message = (
                 f"{misses} attempts failed to reach the replica that holds this transaction's work at {self.target}. "
@@ -183,10 +198,13 @@ class Exchange:
                 "services have the same name"
             )
             raise UndeliverableError(lost_hold(message))
+
+        # Add jitter, because concurrent calls can fall into lockstep at a round-robin load balancer and keep missing.
         if misses >= 32:
             await self.runtime.sleep(random.uniform(0, 0.002))
 
     async def _after_rejection(self, rejections: int, patience: float) -> None:
+        """Back off after status 429. Raise UndeliverableError if the request cannot be resent in time."""
         if not self.repeatable or time.monotonic() >= patience:
             message = f"the service is busy: it is stopping, or has no free thread for this transaction ({self.target})"
             raise UndeliverableError(Failure(ConflictError, message))
@@ -200,6 +218,8 @@ class Exchange:
         if not receipts or receipts.value.split(" ")[0] != "failed":
             return None
 
+        # The value has the form "failed KIND DETAIL", as in "failed conflict deadlock". The kind "second-call" means
+        # that the run already has a branch in the database that DETAIL names.
         kind, _, detail = receipts.value.removeprefix("failed ").partition(" ")
         if kind == "second-call" and re.fullmatch(PARTICIPANT, detail):
             return Failure(SecondCallError, f"{source} to a second call to participant {detail}", participant=detail)

@@ -1,11 +1,22 @@
 """A hold: the branches that a service keeps open between the calls of one run (H3 and H6).
 
 The hold records each completed call as a *step*. The response carries the step's name in a *ticket*, which the next
-call presents. An older ticket means that the sender never accepted the newer steps, so they are rolled back. If the
-handlers call further services, those begin *downstream* holds, which end together with this one.
+call presents. Suppose that the response to step 2 is lost, and the caller repeats the call with the ticket from step 1.
+The hold then rolls back step 2 first, so that the work is not applied twice.
 
-Each branch is owned either by the hold or by the current request, which takes it over on first use. Every transfer
-creates a new Branch object, so that sessions and cursors left over from an earlier handler cannot reach the connection.
+A call uses the hold in this order:
+
+1. ``enter`` waits until the previous call has left, and ``rewind`` undoes any steps after the ticket's. The first call
+   skips both, because it creates the hold.
+2. ``take`` gives the call a branch when its handler first uses that database.
+3. ``add_step`` takes the branches back, and ``leave`` admits the next call.
+
+The final request calls ``take_all`` to prepare the work, or ``drop`` to roll it back. If the handlers have called
+further services, those have *downstream* holds, which end together with this one.
+
+Branches are passed around inside their Scheduler, which manages the application's local transactions. Every transfer
+(``hand_over``) creates new objects and disables the old ones, so that sessions and cursors left over from an earlier
+handler cannot reach the connection.
 """
 
 from __future__ import annotations
@@ -64,6 +75,11 @@ class Hold:
         report_rollback: Callable[[list[PendingCallback]], object],
         on_end: Callable[[Hold], None],
     ) -> None:
+        """Create a hold that its first call has already entered.
+
+        ``first`` is that call's state, whose timeout applies to the whole hold. ``report_rollback`` receives the
+        callbacks of steps that are rolled back. ``on_end`` unregisters the hold.
+        """
         self.first = first
         self.max_holds = max_holds
         self.issued: set[str] = set()  # the names of all steps, including those that were rolled back
@@ -73,10 +89,13 @@ class Hold:
         self._on_end = on_end
         self._mutex = threading.Lock()  # never held while waiting
         self._steps: list[_Step] = []
+        # The open branches, except for those that the current request has taken.
         self._branches: dict[Database, Scheduler] = {}
         self._ended = False
 
+        # The requests that want to use the hold. Each entry is a future that completes when it reaches the front.
         self._queue = WaitQueue()
+        # The queue entry of the request that is using the hold.
         self._turn = self._queue.join()
         self._abandon: Abandon | None = abandon  # aborts the current request; None between requests
         self._schedule_check()
@@ -146,10 +165,10 @@ class Hold:
         return work
 
     def drop(self, state: RunState) -> HeldWork:
-        """Transfer all held work to the request that will roll it back.
+        """Transfer all held work to the request that will roll it back. That request must then call ``end``.
 
-        That request must call ``end``. It must also tell the caller which databases the hold has read, if a later write
-        there could lose an update; see ``Branch.note_protected_reads``.
+        The run may continue afterwards, and base a write on what the hold has read. While rolling back, the request
+        therefore finds out in which databases such a write could lose an update, and tells the caller.
         """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
@@ -157,7 +176,8 @@ class Hold:
             if was_idle:
                 return self._take_work(state)
 
-        # The branches have ended, or belong to a call that is being aborted, so their reads cannot be reported.
+        # The hold has already ended, or a call is still using its branches. Either way, there is no telling what they
+        # have read, so the run must not continue.
         state.fail(lost_hold(_ENDED))
         return HeldWork()
 
@@ -189,6 +209,8 @@ class Hold:
         Return the step's name, or None if there is nothing to hold.
         """
         self._take_back(state, schedulers)
+
+        # No call has left any work, so no ticket is needed. A hold that has ended continues below, and fails the run.
         if not (self._steps or self._branches or begun_holds or self._ended):
             return None
         if len(self._steps) >= _MAX_STEPS:
@@ -204,6 +226,7 @@ class Hold:
         return step.name
 
     def _take_back(self, state: RunState, schedulers: dict[Database, Scheduler]) -> None:
+        """Move the request's branches to the hold. A connection that never began a transaction stays behind."""
         with state.mutex:
             if state.failure:  # the request's timeout handler may be closing the branches
                 return
@@ -214,11 +237,12 @@ class Hold:
                         self._branches[database] = scheduler.hand_over(state)
 
     async def forget(self, count: int) -> None:
-        """Discard all but the first ``count`` steps, and drop the downstream holds that the discarded steps began.
+        """Discard all but the first ``count`` steps, run their rollback callbacks, and drop their downstream holds.
 
-        As long as one step remains, all branches stay open and keep their snapshots, because the caller may still rely
-        on what a discarded step read. For example, a service between the caller and this one may have turned the result
-        into a 404.
+        If ``count`` is 0, the branches are rolled back and closed too. Otherwise ``rewind`` undoes the discarded
+        writes, and every branch stays open with its snapshot, because the caller may still rely on what a discarded
+        step read. For example, an intermediate service may have called this one, and then responded to the caller with
+        a 404 that carried no ticket for the step.
         """
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
@@ -258,7 +282,8 @@ class Hold:
     async def _check(self) -> None:
         """Periodically check whether the hold has timed out or lost a connection, and end it if so.
 
-        This frees the hold's pool slots soon after an agent terminates one of its sessions.
+        If a run ends without reaching this hold, the database's agent terminates the hold's sessions. The service
+        notices that only by using a connection, and would otherwise keep the connections checked out until the timeout.
         """
         if self.first.remaining() <= 0:
             if abandon := self._abandon:
@@ -266,6 +291,7 @@ class Hold:
             await self.end()
             return
 
+        # Ping only if the hold is free right now, because a running call may be using the connections.
         turn = self._queue.join()
         try:
             idle_branches = self._idle_branches() if turn.done() else []

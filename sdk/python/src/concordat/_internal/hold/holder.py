@@ -30,16 +30,26 @@ class Holder:
     """
 
     def __init__(self, service_name: str, ordinal: int) -> None:
+        """``ordinal`` distinguishes this service from others with the same name in the same process."""
         self.service_name = service_name
         self.name = random_name(16)
+        # Counts the server's busy threads, so that one always stays free for the calls of holds.
         self.budget = budget_of(os.getpid())
+        # Forwards calls between the server's worker processes.
         self.relay = Relay((service_name, ordinal), self.name)
+        # One future for each group of callbacks that is still waiting for an outcome, or running.
         self.open_callbacks: set[Future[None]] = set()
         self._holds: set[Hold] = set()
         self._exiting = False
         atexit.register(self._exit, os.getpid())
 
     def begin(self, state: RunState, abandon: Abandon, budget_key: object, max_holds: int | None) -> Hold:
+        """Create and register a hold for its first call.
+
+        ``abandon`` rolls that call back if the hold ends while the handler is running. ``budget_key`` identifies the
+        thread that was reserved for the hold in ``budget``. The reservation is released when the hold ends.
+        """
+
         def remove(hold: Hold) -> None:
             self._holds.discard(hold)
             self.budget.release(budget_key)
@@ -49,6 +59,7 @@ class Holder:
         return hold
 
     def find(self, header: TransactionHeader, step: str) -> Hold | None:
+        """Return the hold that issued a ticket for ``step`` in the header's run, or None if that hold has ended."""
         of_run = (hold for hold in list(self._holds) if (hold.first.id, hold.first.run) == (header.id, header.run))
         return next((hold for hold in of_run if step in hold.issued), None)
 
@@ -78,6 +89,7 @@ class Holder:
         return self.spawn_callbacks(state.runtime, run_callbacks(callbacks, committed=False, id=state.id))
 
     async def stop(self) -> None:
+        """Stop accepting forwarded calls, and roll back all holds."""
         self.relay.close()
         for hold in list(self._holds):
             await hold.end()

@@ -33,13 +33,21 @@ class ThreadBudget:
         self._requests: set[object] = set()  # transactional requests that are not part of a hold
 
     def admit_hold(self, key: object, threads: float) -> bool:
+        """Reserve a thread for a new hold, until ``release(key)``. Return False if none can be spared.
+
+        ``threads`` is the number of threads in the server.
+        """
         with self._mutex:
             if admitted := self._has_room(threads):
                 self._holds.add(key)
         return admitted
 
     def admit_request(self, key: object, threads: float, other_worker_holds: bool) -> bool:
-        """Admit a request that is not part of a hold. The limit applies only while this or another worker has holds."""
+        """Like ``admit_hold``, for a request that is not part of a hold.
+
+        The limit applies only while there are holds to protect. Holds in another worker process count too, because this
+        process needs a thread to forward their calls.
+        """
         with self._mutex:
             if admitted := self._has_room(threads) or not (self._holds or other_worker_holds):
                 self._requests.add(key)
@@ -51,6 +59,7 @@ class ThreadBudget:
             self._requests.discard(key)
 
     def _has_room(self, threads: float) -> bool:
+        """Return whether a thread would still be free after admitting one more hold or request."""
         return len(self._holds) + len(self._requests) + 1 < threads
 
 
@@ -63,7 +72,11 @@ def budget_of(process: int) -> ThreadBudget:
 def lease_for_hold(
     state: RunState, database: Database, max_holds: int | None, lease: Callable[[float], Lease], seconds: float
 ) -> Lease:
-    """Wait until the pool is below its limit of held branches, and acquire a connection, all within ``seconds``."""
+    """Wait until the pool is below its limit of held branches, and acquire a connection, all within ``seconds``.
+
+    ``lease`` is the function that takes a connection from the pool. If no slot becomes free in time, the run fails with
+    a conflict.
+    """
     deadline = time.monotonic() + seconds
     size = database.pool_size()
     if size == 1:
@@ -72,6 +85,8 @@ def lease_for_hold(
             "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
         )
 
+    # The queue acts as a semaphore with ``limit`` slots. The future that ``join`` returns completes when this branch
+    # gets a slot, and the branch keeps that slot until its connection returns to the pool.
     limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
     place = database.held_branches.join(limit)
     try:

@@ -24,6 +24,7 @@ class PendingCallback:
 async def run_callbacks(callbacks: Iterable[PendingCallback], committed: bool, id: str) -> None:
     """Run the callbacks that match the outcome, in registration order. Exceptions are logged."""
     for callback in callbacks:
+        # Run rollback callbacks if their work was undone, locally or globally, and commit callbacks if it was not.
         if callback.on_rollback != (callback.undone or not committed):
             continue
 

@@ -10,6 +10,9 @@ the same name.
 
 Each connection carries one request. The response consists of the status and headers, the body chunks, and a final None.
 All values are serialized with ``marshal``, which is safe because only the current user can access the socket directory.
+
+A socket's modification time is set in the future, to the time when its worker's last hold expires. That lets the other
+workers see cheaply whether they may have to forward calls.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from typing import Any
 from ..log import logger
 from ..wire.reply import Reply
 
+# Sends one part of a response back to the forwarding worker.
 Emit = Callable[[Any], None]
 
 
@@ -40,12 +44,14 @@ class Worker:
     """What the relay needs to know about a request and the worker process that received it."""
 
     address: object  # the local address on which the request arrived
+    # The serializable part of the WSGI environ or ASGI scope.
     request: dict[str, Any]
     serve: Callable[[dict[str, Any], bytes, Emit], None]  # handles a forwarded request; called on a new thread
     blocks: bool  # whether forwarding a request occupies one of the server's threads
 
 
 def _private_directory() -> Path:
+    """Return the directory for the sockets, creating it if necessary. Raise OSError if other users can access it."""
     if not hasattr(os, "geteuid"):
         raise OSError("this system has no Unix sockets")
 
@@ -71,6 +77,8 @@ def _remove_dead_sockets(directory: Path) -> None:
 
 
 class Relay:
+    """Both ends of the forwarding for one service in one worker process: ``forward`` sends, and ``listen`` receives."""
+
     def __init__(self, service: object, holder: str) -> None:
         """``service`` identifies the service, and must have the same repr in all workers."""
         self._service = service
@@ -105,6 +113,7 @@ class Relay:
         return False
 
     def reaches(self, worker: Worker, holder: str) -> bool:
+        """Return whether ``holder`` is a worker of the same server, rather than a replica elsewhere."""
         with suppress(OSError):
             return self._path(worker, holder).exists()
         return False
@@ -132,6 +141,7 @@ class Relay:
                 self._close(path)
 
     def _path(self, worker: Worker, holder: str) -> Path:
+        """Return the path of a holder's socket. The parent's process id separates the workers of different servers."""
         identity = repr((self._service, worker.address, os.getppid()))
         return _private_directory() / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}-{holder}"
 

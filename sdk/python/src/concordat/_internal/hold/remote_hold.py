@@ -5,8 +5,10 @@ identifies the work so far. After the last call, the library sends the service a
 tickets, and gets back receipts for the prepared branches. After a failure, a similar request *drops* the hold, which
 rolls it back.
 
-A dropped hold may have made *protected reads*, at an isolation level that prevents lost updates. That guarantee ends
-with the rollback, so the service reports the databases concerned, and the run must not write to them afterwards.
+A run may continue after a drop. Suppose that the hold read a balance at an isolation level that prevents lost updates
+(a *protected read*), and a later call writes the new balance. That write would be in a new transaction, and could
+overwrite a concurrent update unnoticed. The response to a drop therefore lists the databases with protected reads, and
+the run fails if it writes to one of them.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from ..wire.failure import Failure, lost_hold
 from ..wire.names import Tickets
 from .exchange import Exchange, UndeliverableError, discard
 
+# Adds the receipts and tickets from a response to the current request.
 Keep = Callable[[list[str], Tickets], None]
 
 # The request that ends a hold reuses the first call's headers, because a gateway needs the same credentials and routing
@@ -36,7 +39,10 @@ _OF_ONE_CALL = re.compile(
 
 
 class RemoteHold:
+    """A hold in another service, as seen by the request whose call began it."""
+
     def __init__(self, name: str, first_ticket: str, exchange: Exchange) -> None:
+        """``name`` is the service's name. ``exchange`` is the first call, whose URL and HTTP client are reused."""
         self._name = name
         self._first_ticket = first_ticket
         headers = {name: value for name, value in exchange.headers.items() if not _OF_ONE_CALL.fullmatch(name)}
@@ -45,6 +51,7 @@ class RemoteHold:
     async def prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> None:
         """Ask the service to prepare its hold. Pass the resulting receipts to ``keep``, or record a failure."""
         try:
+            # Send the request in the way that the HTTP client requires: on its event loop, or on a thread if it blocks.
             failure = await state.runtime.delegate(self._exchange.runtime, self._prepare(state, tickets, keep))
         except UndeliverableError as error:
             failure = error.failure
@@ -57,6 +64,7 @@ class RemoteHold:
             state.fail(failure)
 
     async def _prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> Failure | None:
+        """Send the request to prepare. Return None if it succeeded, and otherwise the failure."""
         header = replace(state.header, tickets=tickets, end="prepare")
         answer, outcome = await self._exchange.send(state, header, state.expires)
         body = await discard(answer, read=outcome is not None or answer.status >= 400)
@@ -74,6 +82,8 @@ class RemoteHold:
             keep(receipts, outcome.tickets)
             return None
 
+        # The response did not come from the service's library. A 5xx status suggests an outage, so report a conflict,
+        # which can be retried. Any other status points to a configuration error.
         problem = f"{self._exchange.target} answered the prepare request with status {answer.status}"
         if answer.status >= 500:
             return lost_hold(problem)
@@ -94,9 +104,12 @@ class RemoteHold:
         async def send() -> set[str] | None:
             answer, outcome = await self._exchange.send(state, header, deadline)
             await discard(answer, read=outcome is not None)
+
+            # The value "none" (no receipts) confirms the rollback.
             return set(outcome.reads) if outcome and outcome.value == "none" else None
 
-        with suppress(Exception):  # the agents end the hold's sessions when the run ends (H8)
+        # An unreachable hold does not keep its locks, because the agents terminate its sessions when the run ends (H8).
+        with suppress(Exception):
             return await runtime.delegate(self._exchange.runtime, send())
         return None
 

@@ -40,6 +40,7 @@ _RECHECK = 0.1  # seconds between checks for a failed run while waiting for a wr
 
 
 def _can_run_beside(statement: Statement) -> bool:
+    """Return whether a statement may run in another transaction's savepoint, whose rollback would undo its effects."""
     return "write" not in statement.traits and "session" not in statement.traits
 
 
@@ -80,20 +81,30 @@ class Scheduler:
 
     @contextmanager
     def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
-        """Wrap an application statement: wait for the connection, and run the statement in the right savepoint."""
+        """Return a context manager in which the driver may execute one application statement.
+
+        It waits for the connection, checks that the statement is allowed, and sets the right savepoint. An autocommit
+        statement arrives as a transaction whose ``scope`` is None, and is committed on exit.
+        """
         with self._turn(transaction, statement):
+            # The request may have ended during the wait, in which case ``check`` raises.
             if self.savepoints.finished or not self.branch.connected:
                 self._state.check()
             self._settings.check(transaction, self.savepoints.open)
 
             is_current = transaction is self.savepoints.current
-            if transaction.aborted and not is_current:  # it failed while reading inside another's savepoint
+
+            # PostgreSQL rejects all statements after an error. If the error occurred in a read beside a writer, the
+            # library has already rolled it back, and must reject them itself.
+            if transaction.aborted and not is_current:
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
             if not transaction.aborted:
                 self.savepoints.begin_branch(transaction)
             self._admit(transaction, statement)
 
+            # If another transaction is still current after the wait, it has written, and the only option is to read
+            # beside it.
             writer = None if is_current else self.savepoints.current
             if writer and (writer.aborted or not _can_run_beside(statement)):
                 problem = (
@@ -125,9 +136,10 @@ class Scheduler:
 
     @contextmanager
     def last_turn(self, succeeded: bool = True) -> Iterator[None]:
-        """End the request's local transactions, and hold the branch's lock for the enclosed block.
+        """End the request's local transactions, and give the enclosed block exclusive use of the connection.
 
-        If the request succeeded, first wait for any transaction that has a statement in progress.
+        This precedes the prepare. If the request succeeded, first wait for any transaction that has a statement in
+        progress. A transaction that is still open after that is rolled back, which fails the run if it has written.
         """
         for transaction in self._sending.copy() if succeeded else ():
             self._await_end(transaction)
@@ -143,11 +155,12 @@ class Scheduler:
             yield
 
     def end_call(self, succeeded: bool) -> bool:
-        """End the current call on a held branch. See ``Branch.end_call``."""
+        """Leave a held branch ready for the next call, and return whether this call wrote."""
         wrote = self.branch.end_call(self.last_turn(succeeded), succeeded)
 
-        # This call may have written, for example through a view, and the database also remembers rolled-back writes.
-        # Record that now, or SharedReads would attribute those writes to a SELECT in a later call.
+        # When a SELECT fails, SharedReads asks whether the branch has ever written, and blames any unexplained write on
+        # the preceding SELECTs. Tell it about this call's writes, so that they do not fail a later call. A failed call
+        # counts too, because the database's answer includes writes that were rolled back.
         if wrote or not succeeded:
             self._history.shared_reads.note_doubt()
         return wrote
@@ -184,6 +197,8 @@ class Scheduler:
             self.savepoints.suspend(other)
             return None
 
+        # Waiting is pointless if the writer runs on this very thread or task. A read also skips the wait if another
+        # statement has already timed out waiting for the same writer.
         cannot_end_first = other.worker is self.branch.database.worker()
         return None if cannot_end_first or (other.overdue and _can_run_beside(statement)) else other
 
@@ -203,12 +218,15 @@ class Scheduler:
     # Checks and bookkeeping before each statement.
 
     def _admit(self, transaction: LocalTransaction, statement: Statement) -> None:
+        """Raise if the statement must not run, for example because it writes in a read-only transaction."""
         branch = self.branch
         transaction.locked_rows |= statement.is_locking_read
         transaction.changed_rows |= "write" in statement.traits and not statement.is_locking_read
         branch.admit(transaction.changed_rows)
 
-        if not self._dialect.read_only:  # the database cannot make a savepoint read-only, so check here
+        # MariaDB and MySQL cannot make a savepoint read-only, so the library enforces that mode. At its first
+        # statement, a transaction adopts the session's default mode, unless it asked for READ WRITE.
+        if not self._dialect.read_only:
             if branch.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
                 transaction.read_only |= branch.is_read_only_by_default()
             if transaction.read_only and statement.is_dml:
@@ -217,6 +235,7 @@ class Scheduler:
         self._history.snapshot.check(branch, transaction, statement)
 
     def _count(self, transaction: LocalTransaction, statement: Statement) -> None:
+        """Number the statement, so that a commit can tell which open transactions read before it wrote."""
         self.savepoints.open.add(transaction)
         transaction.worker = self.branch.database.worker()
         transaction.last_statement = next(self._numbers)
@@ -225,6 +244,8 @@ class Scheduler:
         if not transaction.first_read and not only_sets:
             transaction.first_read = transaction.last_statement
 
+        # In PostgreSQL, each savepoint that writes is a subtransaction. Too many slow down the server, so the request
+        # logs a warning when they fill the cache.
         if "write" in statement.traits and not transaction.sent_write:
             transaction.sent_write = True
             self._history.subtransactions += 1
@@ -232,9 +253,10 @@ class Scheduler:
                 self._state.has_many_subtransactions = True
 
     def _note_session_lock(self, checkout: Checkout) -> None:
-        """Allow only one open checkout to use session locks.
+        """Fail the run if two of the application's open connections (checkouts) take session-level advisory locks.
 
-        The checkouts share a session, and session locks are reentrant, so the locks would not exclude each other.
+        The application expects the second connection to wait for the first. In reality they share one database session,
+        so both would get the lock.
         """
         if any(other.took_session_lock for other in self.checkouts - {checkout}):
             raise forbid_overlap(self._state, "both take session locks, which would not exclude each other")
@@ -253,6 +275,9 @@ class Scheduler:
         hidden_write = "one is still open with uncommitted writes, and the other calls a function that writes"
         writer.read_beside = True
 
+        # In MariaDB and MySQL, a write is detected afterwards, by comparing the session's counts of written rows.
+        # PostgreSQL prevents it with a temporary read-only savepoint, in which the reader's SET LOCAL values replace
+        # the writer's.
         counters = branch.write_counters()
         if self._dialect.read_only:
             branch.defer("SAVEPOINT concordat_read", self._dialect.read_only)

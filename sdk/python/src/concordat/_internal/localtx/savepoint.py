@@ -4,6 +4,10 @@ A *local* transaction is one that the application begins itself, inside the requ
 Only one at a time, the *current* one, has savepoints in the database, and the ``overlap`` module decides which. A
 transaction that has not written can be *suspended*: its savepoints are released so that another can use the connection,
 and are set again when it resumes.
+
+In the database, the current transaction is the savepoint concordat_0, and the savepoints that the application sets
+inside it are concordat_1, concordat_2 and so on. An autocommit statement is treated as a transaction whose ``scope`` is
+None. Most commands are only queued, with ``branch.defer``, and are sent before the next statement.
 """
 
 from __future__ import annotations
@@ -30,7 +34,8 @@ class Savepoints:
 
         self.open: set[LocalTransaction] = set()  # the open transactions that have sent a statement
         self.current: LocalTransaction | None = None
-        self.finished = False  # the request has ended its local transactions; see Scheduler.last_turn
+        # True once the request has ended its local transactions, in order to prepare the branch.
+        self.finished = False
         self._has_first_savepoint = False  # a savepoint was sent along with BEGIN, and is still unused
 
     # Operations requested by the application. These acquire the branch's lock.
@@ -49,6 +54,7 @@ class Savepoints:
                 self._branch.release_savepoint(f"concordat_{index + 1}")
 
     def roll_back_to(self, transaction: LocalTransaction, index: int) -> None:
+        """Emulate ROLLBACK TO SAVEPOINT. As in SQL, the savepoint itself remains, and all later ones are removed."""
         with self._branch.lock:
             savepoint = transaction.savepoints[index]
             self._close_savepoints(transaction, index, rolled_back=not transaction.read_only)
@@ -58,6 +64,8 @@ class Savepoints:
             )
             transaction.aborted = False
 
+            # Suspending and resuming the transaction recreated this savepoint after a SET LOCAL that originally
+            # followed it. The rollback would therefore leave that setting in place.
             if savepoint.lost_settings:
                 forbid_overlap(
                     self._state,
@@ -72,6 +80,8 @@ class Savepoints:
         if commit and transaction.aborted:
             self.note_silent_rollback(transaction)
 
+        # The scope tells the request whether calls and callbacks made in this transaction still count. Read-only
+        # transactions are exempt, because they often end with ROLLBACK even when they succeed.
         if transaction.scope:
             transaction.scope.rolled_back |= not committed and not transaction.read_only
             transaction.scope.close()
@@ -81,6 +91,7 @@ class Savepoints:
             with self._branch.lock:
                 self.finish(transaction, commit)
 
+        # Do not report a successful commit if the request has already ended, or the branch has failed.
         if commit and transaction.wrote:
             if self.finished or not self._branch.connected:
                 self._state.check()
@@ -106,6 +117,10 @@ class Savepoints:
         self._has_first_savepoint |= sets_savepoint
 
     def has_written(self, current: LocalTransaction) -> bool:
+        """Return whether the current transaction has written.
+
+        This may query the database, as a SELECT can write too.
+        """
         if not current.wrote:
             with self._branch.fragile():
                 current.wrote = self._branch.has_written(current.counters)
@@ -119,11 +134,13 @@ class Savepoints:
         """Make a transaction current, and run the enclosed statement inside its savepoint."""
         transaction.wrote |= "write" in statement.traits
         if transaction is not self.current:
-            # A read-only savepoint cannot be shared, because the next read would inherit its read-only mode.
+            # Consecutive simple SELECTs in autocommit mode share one savepoint, which saves round trips. A read-only
+            # savepoint cannot be shared, because the next statement would inherit that mode.
             is_alone = not transaction.scope and not transaction.read_only
             transaction.shares_savepoint = is_alone and statement.is_plain_read and self._branch.shares_reads
             self._resume(transaction)
 
+        # Preserve advisory locks until the global commit, and save any settings that the statement will change.
         session = None
         if not transaction.aborted:
             self._branch.keep_locks(statement)
@@ -140,6 +157,9 @@ class Savepoints:
 
         if "write" in statement.traits and not statement.is_locking_read:
             transaction.kept_writes += 1
+
+        # A session-level SET also affects the request's other open connections, which share this session. Record the
+        # change, unless the values are known to be the same as before.
         if "session" in statement.traits:
             self._branch.keep_settings(statement)
             if session is None or session != self._settings.session_values(statement):
@@ -150,6 +170,7 @@ class Savepoints:
         return self._dialect.error_aborts_transaction or transaction.scope is not None
 
     def _resume(self, transaction: LocalTransaction) -> None:
+        """Make a new or suspended transaction current, and set up its savepoints, access mode and settings."""
         if transaction.shares_savepoint and self._shared.can_reuse(self._branch):
             self.current = transaction
             return
@@ -165,6 +186,9 @@ class Savepoints:
         if self._needs_savepoint(transaction) and not self._has_first_savepoint:
             self._branch.defer("SAVEPOINT concordat_0")
         self._has_first_savepoint = False
+
+        # The database applies the session's read-only default only to real transactions, so apply it here, unless the
+        # transaction chose its own mode.
         if transaction.read_only and self._dialect.read_only:
             self._branch.defer(self._dialect.read_only)
         elif self._dialect.read_only_by_default and self._branch.read_only_may_differ and not transaction.read_write:
@@ -173,6 +197,7 @@ class Savepoints:
         self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
 
     def suspend(self, transaction: LocalTransaction) -> None:
+        """Free the connection for another transaction. The given one must not have written."""
         self._branch.release_savepoint("concordat_0")
         self._settings.suspend(transaction)
         self.current = None
@@ -190,10 +215,16 @@ class Savepoints:
         finally:
             if transaction is self.current:
                 self.current = None
+
+            # Wake any statements that are waiting for this transaction.
             if transaction.ended and not transaction.ended.done():
                 transaction.ended.set_result(None)
 
     def _commit(self, transaction: LocalTransaction) -> None:
+        """Release the transaction's savepoint, unless a real transaction would not have been allowed to commit."""
+        # Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
+        # database would reject A's write as a lost update. Here it sees only one transaction, so the library must do
+        # the check: B's commit marks A as ``stale`` (below), and a stale transaction must not commit writes.
         if transaction.stale and self.has_written(transaction) and self._branch.prevents_lost_updates():
             raise forbid_overlap(
                 self._state,
@@ -218,11 +249,14 @@ class Savepoints:
     def _roll_back(self, transaction: LocalTransaction) -> None:
         if transaction.scope and transaction.scope.has_branches:
             with suppress(Exception):  # an error here has already marked the branch as broken
-                # Other services wrote during this transaction, so its rollback normally fails the run. Closing a
-                # SQLAlchemy session that only read is exempt, so update ``transaction.wrote`` while the database can
-                # still tell.
+                # Another service wrote while this transaction was open, so the rollback normally fails the run.
+                # However, SQLAlchemy also rolls back when it closes a session that only read, which is harmless. The
+                # adapter tells the cases apart by ``transaction.wrote``, so update that flag before the evidence is
+                # rolled back.
                 self.has_written(transaction)
 
+        # In PostgreSQL, this rollback releases the locks of a SELECT FOR UPDATE. In a hold, the caller may expect them
+        # to last until its next call, so the branch needs to know.
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
         self._branch.rolled_back_locking_read |= only_locked
         self._undo(transaction, 0)
@@ -231,8 +265,10 @@ class Savepoints:
             self._shared.check_rollback(self._branch)
 
     def _undo(self, transaction: LocalTransaction, depth: int) -> None:
+        """Roll back to the savepoint at ``depth``, where 0 is the start of the transaction."""
         if transaction.read_beside:
-            # Defer the failure, so that a request that fails anyway reports its own error.
+            # Another transaction may have read the writes that are now being undone, which is a dirty read. Fail the
+            # run only if the request goes on to succeed, so that a failing request reports its own error.
             self._state.before_vote.append(
                 lambda: forbid_overlap(self._state, "one was rolled back after another may have read its writes")
             )

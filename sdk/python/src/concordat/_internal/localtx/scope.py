@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
+# The scopes that enclose the running thread or task. In contrast, a request's ``open_scopes`` covers all its threads.
 entered_scopes: ContextVar[tuple[Scope, ...]] = ContextVar("concordat_scopes", default=())
 
 
@@ -28,6 +29,7 @@ class Scope:
         """Record that the current thread or task, and any that inherit its context, run inside this scope."""
         entered = entered_scopes.get()
         if self not in entered:
+            # Drop the scopes that have been closed since, so that the tuple does not keep growing.
             entered_scopes.set((*self._open_scopes.intersection(entered), self))
 
     def for_savepoint(self) -> Scope:

@@ -1,11 +1,15 @@
-"""Prevents database settings from leaking between local transactions, or between checkouts.
+"""Prevents database settings, such as a tenant id, from leaking from one part of a request to another.
 
-All the connections that a request checks out from a pool share one database session, and the application's own
-(*local*) transactions are savepoints in it. A setting such as a tenant id could therefore affect the wrong work.
+Each connection that a request takes from a pool (a *checkout*) looks private, but they all share one database session.
+The application's own (*local*) transactions are savepoints in that session. Settings can therefore leak in two ways:
 
-PostgreSQL keeps a SET LOCAL in effect after its savepoint is released, so the next local transaction would inherit it.
-Stored routines restore such settings. They also check the settings that an administrator has listed, to detect changes
-made by stored functions. A branch that needs neither skips the routines; see ``Branch.tracks_settings``.
+- A transaction runs ``SET LOCAL app.tenant = 'a'`` and commits. A real commit would reset the tenant, but PostgreSQL
+  keeps it when a savepoint is released. The library saves the old value before the SET, and restores it at the commit.
+- One checkout runs a session-level SET while another is open. The library cannot hide that change, so the other
+  checkout's next statement fails the run.
+
+Stored routines do the saving and restoring. They also detect changes made by stored functions, for the settings that an
+administrator has listed.
 """
 
 from __future__ import annotations
@@ -37,12 +41,18 @@ class Settings:
             )
 
     def before_change(self, transaction: LocalTransaction, statement: Statement) -> None:
+        """Save the settings that a statement is about to change, or record that they cannot be restored."""
         if not self._branch.saves_settings or not statement.changes_settings:
             return
 
+        # ``local`` and ``session`` name the settings that the statement changes in each scope. UNKNOWN stands for a
+        # name that is computed at run time. A local change cannot be undone if its name is unknown, or if the same
+        # setting may also be changed for the session, because it is then unclear which value should remain.
         local, session = set(statement.local), set(statement.session)
         if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
             transaction.unknown_settings = True
+
+        # In a hold, the next call would inherit such a setting. That call will fail with this explanation.
         if UNKNOWN in session or transaction.unknown_settings:
             self._branch.unrestorable_session = (
                 "that call changed a setting whose name or scope is not clear from the SQL text: give set_config a "
@@ -70,10 +80,13 @@ class Settings:
         else:  # an autocommit statement never resumes, but its settings must still be checked
             self._branch.hide_settings()
 
+        # When the transaction resumes, its settings are reapplied first, and its savepoints are recreated afterwards.
+        # Rolling back to one of them will then no longer undo the settings that were changed inside it.
         for savepoint in transaction.savepoints:
             savepoint.lost_settings = savepoint.changed_settings
 
     def resume(self, transaction: LocalTransaction) -> None:
+        """Reapply the settings that ``suspend`` set aside."""
         self._branch.resume_settings(transaction.suspended_settings)
 
     def session_values(self, statement: Statement) -> object:
@@ -88,6 +101,7 @@ class Settings:
             return self._branch.dialect.setting_values(statement.session, self._branch.query)
 
     def note_session_change(self, checkout: Checkout) -> None:
+        """Record that a checkout has changed the session, which makes the other open checkouts unusable."""
         checkout.changed_session = True
         for other in self._checkouts - {checkout}:
             other.disturbed = True

@@ -4,9 +4,11 @@ Every autocommit statement needs a savepoint, because an error would otherwise a
 costs a round trip, so *plain reads* share one. A plain read is a query that takes no row locks and calls only
 well-known built-in functions.
 
-Sharing carries a risk, however: a plain read can still write, for example through a view. If a later read fails,
-rolling back the shared savepoint undoes a write that the application believes is committed. Only the database can rule
-that out, and only while the branch has made no other writes.
+Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
+second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
+committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and fails
+the run if it has. The answer says something about the reads only if nothing else has written, which is why sharing
+stops at the first write.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ from ..branch.statement import Statement
 class Written(enum.Enum):
     """Whether a branch has written, in any of its calls."""
 
-    NO = enum.auto()  # except possibly through a plain read outside a local transaction
+    # Nothing has written, except possibly the plain reads themselves.
+    NO = enum.auto()
+
+    # Another statement may have written, so the database must be asked before a savepoint is shared again.
     UNKNOWN = enum.auto()
     YES = enum.auto()
 
@@ -39,8 +44,8 @@ class SharedReads:
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:
-            # Assume that any local transaction may write. The error in check_rollback advises users to put a SELECT
-            # with side effects in a transaction, and that write must not be attributed to later plain reads.
+            # Even a plain read counts if it is in a local transaction. That is where users are told to put a SELECT
+            # that writes, so its write must not be blamed on the autocommit reads that follow.
             self.note_doubt()
 
     def note_doubt(self) -> None:
@@ -68,6 +73,8 @@ class SharedReads:
             return
 
         branch.defer("RELEASE SAVEPOINT concordat_0")
+
+        # A view's function may also have changed a setting. After a single read, the setting can simply be restored.
         if reads == 1:
             branch.restore_settings()
         else:  # the later reads would already have inherited a changed setting, so check instead of restoring
@@ -88,6 +95,7 @@ class SharedReads:
             )
 
     def _ask(self, branch: Branch) -> None:
+        """Ask the database whether the branch has written. If the query fails, the branch is marked as broken."""
         with branch.fragile():
             has_written = branch.has_ever_written()
         self._written = Written.YES if has_written else Written.NO

@@ -32,8 +32,10 @@ LOST_WRITES: Final = (
 class Checkout:
     """A connection as the application sees it. In reality, a request's checkouts from one pool share a session."""
 
+    # True if this checkout changed the session's state, for example with SET.
     changed_session: bool = False
     disturbed: bool = False  # another checkout changed the session while this one was open
+    # True if this checkout took a session-level advisory lock.
     took_session_lock: bool = False
 
 
@@ -42,11 +44,14 @@ class Savepoint:
     """A savepoint that the application set inside a local transaction."""
 
     name: str
+    # Records whether the savepoint was rolled back, for the calls and callbacks that were made inside it.
     scope: Scope
-    earlier_writes: int  # the transaction's kept_writes when the savepoint was set
+    # The number of writes that the transaction had made when the savepoint was set.
+    earlier_writes: int
+    # True if a statement has changed a setting since the savepoint was set.
     changed_settings: bool = False
-    # The transaction was suspended after changing settings here. The savepoint is recreated after those changes, so
-    # rolling back to it would not undo them.
+    # True if the transaction was suspended after such a change. On resuming, the library reapplies the settings and
+    # only then recreates the savepoint, so rolling back to it would no longer undo them.
     lost_settings: bool = False
 
 
@@ -58,15 +63,21 @@ class LocalTransaction:
     """
 
     checkout: Checkout
-    scope: Scope | None  # None for an autocommit statement
+    # Records whether the transaction was rolled back, for the calls and callbacks that were made inside it. None for an
+    # autocommit statement.
+    scope: Scope | None
     isolation: Isolation | None = None
     read_only: bool = False
     read_write: bool = False  # READ WRITE was requested explicitly, overriding the session's default
     savepoints: list[Savepoint] = field(default_factory=list)
 
-    wrote: bool = False  # known or assumed to have written; if False, the database must be asked
-    counters: object = None  # the baseline to pass to Branch.has_written
-    sent_write: bool = False  # one of its statements looked like a write
+    # True if the transaction is known or assumed to have written. False proves nothing, because even a SELECT can write
+    # through a stored function, so the database must then be asked.
+    wrote: bool = False
+    # In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write.
+    counters: object = None
+    # True once the transaction has been counted toward the warning about too many PostgreSQL subtransactions.
+    sent_write: bool = False
     # True for a simple autocommit SELECT, which leaves its savepoint open for the next one.
     shares_savepoint: bool = False
     aborted: bool = False  # the database refuses statements until a rollback
@@ -74,18 +85,25 @@ class LocalTransaction:
     # Sequence numbers of statements within the branch, or 0 if there has been no such statement.
     first_read: int = 0
     last_statement: int = 0
-    stale: bool = False  # another transaction has written since this one first read
-    read_beside: bool = False  # another transaction may have read this one's uncommitted writes
+    # True if another transaction has committed a write since this one first read. A write by this one could then lose
+    # that update.
+    stale: bool = False
+    # True if another transaction may have read this one's uncommitted writes. A rollback would make that a dirty read.
+    read_beside: bool = False
 
     locked_rows: bool = False  # it sent a locking read, such as SELECT FOR UPDATE
     changed_rows: bool = False  # it sent a statement that looks like a write, other than a locking read
-    kept_writes: int = 0  # how many such writes succeeded and have not been rolled back
+    # How many row-changing statements have succeeded and not been rolled back. If PostgreSQL turns the COMMIT into a
+    # rollback after an error, this shows whether anything was lost.
+    kept_writes: int = 0
 
     worker: object = None  # the thread or task that sent its last statement
     overdue: bool = False  # another transaction timed out waiting for this one
     ended: Future[None] | None = None  # created by the first waiter, and completed when the transaction ends
 
+    # True if the transaction has used SET LOCAL, so that old values were saved for its commit to restore.
     saved_settings: bool = False
+    # The transaction's SET LOCAL values while it is suspended.
     suspended_settings: str = ""
     unknown_settings: bool = False  # it changed a setting that cannot be restored
 
@@ -98,4 +116,5 @@ def describe_overlap(problem: str) -> str:
 
 
 def forbid_overlap(state: RunState, problem: str) -> Error:
+    """Mark the run as rollback-only because two local transactions interfered, and return the exception to raise."""
     return state.forbid(describe_overlap(problem))

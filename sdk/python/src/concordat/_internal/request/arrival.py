@@ -24,18 +24,22 @@ from typing import Any
 from ..hold.relay import Emit, Worker
 from ..runtime import Asyncio, wait_for
 
-# A forwarded request bypasses any middleware that surrounds ours. That is safe for these packages, because they do not
-# set a tenant or user at that point.
+# Packages whose middleware may run before ours. A forwarded request loses whatever such middleware has set up in the
+# first worker. That is harmless for these packages, because they have not chosen a tenant or user at that point.
 _NEUTRAL_PACKAGES = {
     *("concordat", "asgiref", "django", "fastapi", "flask", "starlette", "werkzeug"),
     *("ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "whitenoise"),
 }
+# A stack frame from one of these packages belongs to the server, so the search for outer middleware stops there.
 _SERVER_PACKAGES = {"asyncio", "concurrent", "daphne", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress"}
+# The keys of an ASGI scope that describe the request itself. Only these are sent to another worker.
 _ASGI_REQUEST = {
     *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string", "root_path"),
     *("headers", "client", "server"),
 }
+# The environ key that marks a request as forwarded by another worker, so that it is not forwarded again.
 _PASSED = "concordat.passed"
+# The environ or scope key under which ``hide_header`` saves the transaction header.
 _HIDDEN = "concordat.transaction"
 
 
@@ -54,7 +58,11 @@ def hide_header(request: MutableMapping[str, Any]) -> None:
 
 
 def _hidden_header(request: Mapping[str, Any]) -> dict[str, str]:
-    """Recover a hidden header. Without it, a second middleware would run the handler outside the transaction."""
+    """Return the header that ``hide_header`` saved, if any.
+
+    If the Concordat middleware is accidentally installed twice, the inner one must still see the header. It would
+    otherwise run the handler outside the transaction.
+    """
     return {"concordat-transaction": request[_HIDDEN]} if _HIDDEN in request else {}
 
 
@@ -78,6 +86,7 @@ class Arrival:
     """The framework's name for the application, if it has one."""
     obstacle: str = ""
     """If this configuration cannot support holds, an explanation that names the setting to change."""
+    # What is needed to forward this request to another worker process, or None if it must not be forwarded.
     _worker: Worker | None = field(default=None, init=False)
 
     @staticmethod
@@ -99,6 +108,8 @@ class Arrival:
 
         arrival.threads = None if environ.get("wsgi.multithread") else 1
         if environ.get("wsgi.multiprocess") and _is_outermost():
+            # Only workers that listen on the same address forward requests to each other. Prefer the socket's real
+            # address, because on a Unix socket the client controls SERVER_NAME and SERVER_PORT.
             address = environ.get("SERVER_NAME"), environ.get("SERVER_PORT")
             if connection := environ.get("gunicorn.socket"):  # on a Unix socket, the client controls those two values
                 address = connection.getsockname()
@@ -126,6 +137,7 @@ class Arrival:
         headers = {name: ",".join(each) for name, each in values.items()}
         arrival = cls(_hidden_header(scope) | headers, read_body, math.inf)
 
+        # An unfamiliar key in the scope, such as "user", was added by an outer middleware. Forwarding would lose it.
         additions = {key.partition(".")[0] for key in scope} - _ASGI_REQUEST - {"app", "state", "extensions"}
         if scope.get("server") and additions <= _NEUTRAL_PACKAGES and _is_outermost():
             request = {key: scope[key] for key in _ASGI_REQUEST & scope.keys()}
@@ -157,6 +169,11 @@ def _read_wsgi(environ: dict[str, Any]) -> bytes:
 
 
 def _serve_wsgi(app: Callable[..., Any], request: dict[str, Any], body: bytes, emit: Emit) -> None:
+    """Run a request that another worker has forwarded, taking the role of the WSGI server.
+
+    ``emit`` sends the response back to that worker: first ``(status, headers)``, then each chunk of the body, and
+    finally None.
+    """
     started = False
 
     def start_response(status: str, headers: list[tuple[str, str]], exc_info: object = None) -> Emit:
@@ -196,6 +213,7 @@ def _serve_asgi(
     body: bytes,
     emit: Emit,
 ) -> None:
+    """Like ``_serve_wsgi``, but run the application on the server's event loop, and block until it returns."""
     unread = [{"type": "http.request", "body": body}]
     sent = asyncio.Event()
 

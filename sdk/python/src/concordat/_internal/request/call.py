@@ -4,6 +4,9 @@ A call carries a signed transaction header, and the response header lists the se
 branches that the service has prepared. *Tickets* identify holds, which are branches that it keeps open for further
 calls. If the call succeeds, both are added to the current request. If it fails, the receipts are discarded, so that the
 call's writes never commit.
+
+The library reports most problems with ``state.forbid``, which marks the run as rollback-only. The run then cannot
+commit, even if the application catches the exception.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ from .serializable import check_confirmation, forbid_success
 
 R = TypeVar("R")
 
+# These redirects say that the resource is at another URL, so they need no receipts. In contrast, a handler often sends
+# 302 or 303 after it has written.
 REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
 REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
 
@@ -71,12 +76,16 @@ class OutgoingCall:
     def __init__(self) -> None:
         self._request = require_request("OutgoingCall")
         self._work = _Work()
+        # This call's entry in the request's call queue. The future completes when the call may be sent.
         self._turn: Future[None] | None = None
+        # The URL that responded with the redirect now being followed, if any.
         self._redirected_by: str | None = None
+        # True once the service's writes have been added to the request, and are therefore due to commit.
         self._kept_writes = False
 
-        # Treat the call as being inside every open local transaction of the request, because a session can move between
-        # threads and tasks, as it does in a FastAPI dependency.
+        # The application's open local transactions. If the service writes and one of them then rolls back, the run must
+        # fail, because that rollback cannot undo the service's write. Transactions begun by other threads or tasks are
+        # included, because an ORM session can move between them, as it does in a FastAPI dependency.
         self._scopes = list(self._request.open_scopes)
 
     def __enter__(self) -> OutgoingCall:
@@ -183,6 +192,7 @@ class OutgoingCall:
         return cast(R, await self._send(exchange))
 
     async def _send(self, exchange: Exchange) -> Any:
+        """Send one HTTP request, record the work or the failure that the service reports, and return the response."""
         request = self._request
         request.state.check()
         if request.in_test_mode:
@@ -204,6 +214,7 @@ class OutgoingCall:
             request.state.unavailable = True
             raise
 
+        # ``outcome`` is the parsed Concordat-Receipts header, or None if that header is missing or invalid.
         failure = self._reported_failure(exchange, answer, outcome, logged)
         failure = failure or self._receive(exchange, answer, outcome, tickets)
         if failure:
@@ -215,10 +226,14 @@ class OutgoingCall:
         if not self.redirected:
             self._finish(succeeded=answer.status < 400)
 
+        # The call can also fail the run by writing to a database that an earlier call read in a separate branch, which
+        # could lose an update.
         failure = failure or request.check_protected_reads()
         if not failure:
             return answer.response
 
+        # After a conflict, the application still receives the response. The failure is already recorded, so the run
+        # will be rolled back regardless. Every other failure is raised.
         reason = outcome.reason if outcome else ""
         if failure.kind is ConflictError:
             failure.message += f": {reason}" if reason else ""
@@ -232,6 +247,7 @@ class OutgoingCall:
         raise failure.error(request.id)
 
     def _check_sendable(self, exchange: Exchange) -> None:
+        """Fail the run if the request cannot be signed, cannot be resent when necessary, or is unsafe to send."""
         forbid = self._request.state.forbid
         if not self._request.state.keys:
             raise forbid(
@@ -253,7 +269,11 @@ class OutgoingCall:
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
-        """Wait for the request's earlier calls, because this one needs the tickets that they return (H2)."""
+        """Return the tickets to send with this call, or None if the request does not use holds.
+
+        Each call must present the tickets that the previous call returned, so concurrent calls wait here and are sent
+        one at a time (H2).
+        """
         request = self._request
         if request.tickets is None:
             return None
@@ -263,7 +283,8 @@ class OutgoingCall:
             await exchange.runtime.until(self._turn, request.state.remaining())
             request.state.check()
 
-        # Drop abandoned holds first, because this call may need the rows that they have locked.
+        # If an earlier call began a hold and then failed after a redirect, roll that hold back first. This call may
+        # need the rows that the hold has locked.
         await drop_and_continue(request.state, request.unwanted_holds, exchange.runtime)
         request.state.check()
         return request.tickets | self._work.tickets
@@ -271,13 +292,18 @@ class OutgoingCall:
     def _reported_failure(
         self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, logged: LoggedCall
     ) -> Failure | None:
+        """Return the failure that the service reported in its response header, if any."""
+        # The header also names databases that the service read in branches that have now ended. A later write to one of
+        # them could lose an update, which ``Request.check_protected_reads`` detects.
         if outcome:
             self._request.state.protected_reads.update(outcome.reads)
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
-            # The run has used the same database twice. If an earlier hop of this redirect chain was the first use,
-            # keeping its receipts tells the retry loop that no proxy is to blame, and that a retry would fail too.
+            # The run already has a branch in the service's database. If the request has no receipt for that branch, the
+            # retry loop suspects that a proxy duplicated the call, and retries. But the branch may come from this very
+            # call, as when a POST writes and then redirects to a GET. A retry would fail in the same way, so record the
+            # receipts from before the redirect.
             self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:
@@ -287,7 +313,11 @@ class OutgoingCall:
         return failure
 
     def _second_call_advice(self, second: LoggedCall, participant: str) -> str:
-        """Return advice for a run that used one database twice. Use the service's advice if it knows more."""
+        """Return the advice for the error that occurs when a run opens two branches in one database.
+
+        The best source is this request's log of calls, which may show which two calls collided. The next best is the
+        service's own explanation, and the fallback is generic advice.
+        """
         request = self._request
         advice = request.call_log.advice_after_second_call(
             second,
@@ -299,6 +329,8 @@ class OutgoingCall:
         if advice:
             return advice
 
+        # A "leaf" is a service that made no calls and used at most one pool. If the service is not a leaf, or holds are
+        # in use, the cause may be visible only from inside the service.
         service_knows_more = self.holding or not second.header.leaf
         if service_knows_more and second.header.reason:
             return second.header.reason
@@ -307,7 +339,10 @@ class OutgoingCall:
     def _receive(
         self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, sent: Tickets | None
     ) -> Failure | None:
-        """Add a response's receipts and tickets to the call's work."""
+        """Add a response's receipts and tickets to the call's work. Return a failure if valid receipts are missing.
+
+        ``sent`` contains the tickets that were sent with the request, and is None if it did not ask for a hold.
+        """
         if answer.status >= 400:
             # Keep a read-only hold even after an error, because the caller may base a write on a result such as 404.
             if outcome and outcome.read_only and sent is not None:
@@ -332,7 +367,9 @@ class OutgoingCall:
         return None
 
     def _add_tickets(self, exchange: Exchange, tickets: Tickets, sent: Tickets) -> None:
-        # The responding service lists its own ticket first. Any others belong to services that it called.
+        # The responding service lists its own ticket first. If the request carried no ticket for that service, this
+        # call has begun a new hold, which this process must later prepare or roll back. The remaining tickets come from
+        # services further downstream, whose holds the responding service ends.
         first = next(iter(tickets), None)
         if first and first not in sent:
             self._work.holds.append(RemoteHold(first, tickets[first], exchange))
@@ -344,7 +381,9 @@ class OutgoingCall:
         work, self._work = self._work, _Work()
 
         with request.state.mutex:
-            if work.wrote and not succeeded:  # the service wrote and redirected, but the application then saw an error
+            # A service wrote and redirected, but the request to the new URL failed. The application sees a failed call,
+            # so discard the receipts and schedule the holds for rollback.
+            if work.wrote and not succeeded:
                 request.unwanted_holds += work.holds
                 if request.header.serializable:
                     forbid_success(

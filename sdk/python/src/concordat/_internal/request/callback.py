@@ -16,9 +16,9 @@ from ..log import logger
 from ..runtime import Asyncio, Callback, wait_for
 from .context import current
 
-# Hooks with which ORM adapters attach a callback to a local transaction when no run is active. Each is called with the
-# callback and ``on_rollback``. It returns True if it accepted the callback, because one of its ORM's transactions
-# encloses the running code.
+# Each ORM adapter adds a hook to this list, for use outside distributed transactions. A hook is called as
+# ``hook(callback, on_rollback)``. If the running code is inside one of its ORM's transactions, the hook attaches the
+# callback to that transaction and returns True.
 followers: list[Callable[[Callable[[], None], bool], bool]] = []
 
 

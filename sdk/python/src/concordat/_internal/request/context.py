@@ -15,11 +15,13 @@ from .serializable import INDEPENDENT_REFUSAL, PAYLOAD_REFUSAL
 
 
 def current() -> Request | None:
+    """Return the request that the running code belongs to, or None outside a transaction."""
     request = context.get()
     return request if isinstance(request, Request) else None
 
 
 def require_request(what: str) -> Request:
+    """Return the current request, or raise NoTransactionError. ``what`` names the function that needs it."""
     request = current()
     if request is None:
         raise NoTransactionError(f"{what} works only in a transaction: check concordat.in_transaction() first")
@@ -117,4 +119,6 @@ def add_payload(participant: str, payload: object) -> None:
     if request.is_caller and request.header.serializable:
         raise request.state.forbid(PAYLOAD_REFUSAL)
     request.add_payload(participant, payload)
+
+    # Rolling back a local transaction does not remove the payload, so such a rollback must now fail the run.
     request.note_branches(list(request.open_scopes))

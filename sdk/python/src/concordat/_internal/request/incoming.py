@@ -72,15 +72,23 @@ class IncomingRequest:
         holder: Holder,
         span: Span,
     ) -> None:
-        """``warn(warning, pattern, transaction_id)`` logs a warning once per route."""
+        """Wrap a request that ``Service`` has admitted.
+
+        ``signature`` signs the response header. ``expects_work`` means that the handler should use a database or call a
+        service. ``warn(warning, pattern, transaction_id)`` logs a warning once per route. ``holder`` tracks the
+        service's holds, callbacks and busy threads in this process.
+        """
         self._request = request
         self._signature = signature
         self._expects_work = expects_work
         self._warn = warn
         self._holder = holder
         self._span = span
+        # The exception that the handler raised and the framework caught, as passed to ``report_exception``.
         self._exception: BaseException | None = None
-        self._older_exception = sys.exc_info()[1]  # the server itself may run in an except block
+        # If the server was started inside an except block, sys.exc_info() returns that exception during every request.
+        # Remember it, so that it is not blamed on the handler.
+        self._older_exception = sys.exc_info()[1]
         request.storage[IncomingRequest] = self
 
     @contextmanager
@@ -124,14 +132,18 @@ class IncomingRequest:
         return await self._request.runtime.shield(self._end(status, headers, responds))
 
     async def _end(self, status: int | None, headers: Headers, responds: bool) -> Reply | None:
+        """Check the request, end its database work, and build the response header. See ``end``."""
         request = self._request
         grpc_failed = any(name.lower() == "grpc-status" and value != "0" for name, value in headers)
         succeeded = status is not None and status < 400 and not grpc_failed
 
+        # A "leaf" made no calls and used at most one pool. The caller uses this fact only to improve error messages.
         is_leaf = not request.called and len(request.schedulers) <= 1
         earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
+                # The handler raised, but an exception handler turned the error into a successful response. That is
+                # acceptable only if there is no half-finished work to commit.
                 if succeeded and self._exception and not await request.end_and_ask_if_read_only():
                     request.state.forbid(
                         f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
@@ -140,16 +152,18 @@ class IncomingRequest:
                     )
                 watched = self._check_success(status) if succeeded else None
 
-                # The handler raised, so its branches must not be prepared. A serializable run would prepare even
-                # read-only branches, so end the request as a failure.
+                # If the handler raised but only read, there is normally nothing to prepare. A serializable run is
+                # different, because it prepares read-only branches too. A failed handler's branches must never be
+                # prepared, so roll them back in that case.
                 loses_reads = self._exception is not None and request.header.serializable and not request.hold
                 outcome = await self._settle(succeeded and not loses_reads, watched)
 
-            # The caller will never receive this call's ticket. Discard the call, or its unreachable branches would
-            # block a repeated call.
+            # Without a response header, the caller will never receive this call's ticket. Remove the call from the
+            # hold, or a branch that it began would stay open and block the caller's next attempt.
             if request.hold and not responds:
                 await request.hold.forget(earlier_steps)
         finally:
+            # Let the hold serve its next call or, without a hold, stop counting this request's thread as busy.
             if request.hold:
                 await request.hold.leave(request.state)
             else:
@@ -181,6 +195,8 @@ class IncomingRequest:
         own_ticket: Tickets = {}
         tickets, read_only, prepared = request.changed_tickets, False, False
 
+        # A call in a hold leaves its branches open and gets a new ticket. Any other request prepares or rolls back now.
+        # That includes the hold's final OPTIONS request (``header.end``), which reports the ticket as DONE.
         if request.hold and not request.header.end:
             step, tickets, read_only = await request.suspend(request.hold, succeeded)
             await request.close()  # release the connections that never ran a statement
@@ -199,10 +215,13 @@ class IncomingRequest:
         elif not prepared:  # if the request was held successfully, its callbacks have moved to the hold
             self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
+        # Whatever the result, tell the caller in which databases a later write could lose an update, because this
+        # request read them in a branch that has ended. Also report whether a database or service was unavailable.
         reads, unavailable = sorted(request.state.protected_reads), request.state.unavailable
         if failure := request.state.failure:
             return replace(failure.header, reads=reads, unavailable=unavailable)
 
+        # A failed call in a hold counts as read-only: its writes are undone, but its branches stay open.
         keeps_work = succeeded or read_only
         confirms = confirms_level(request, keeps_work)
         if not keeps_work:
@@ -243,10 +262,11 @@ class IncomingRequest:
                 "docs/guides/java.md#redirects"
             )
 
+        # Callbacks need a branch whose outcome the service can poll.
         if not request.callbacks():
             return None
         hold = request.hold if not request.header.end else None
-        # The branch to poll is chosen later, when the hold is prepared.
+        # While the branches stay open in a hold, the choice is left to the request that prepares the hold.
         if hold and (hold.has_branches or any(branch.begun for branch in used)):
             return None
         if not used:
@@ -264,6 +284,8 @@ class IncomingRequest:
     async def _watch(self, branch: Branch) -> None:
         """Poll a prepared branch until it is settled, and then run the callbacks."""
         request = self._request
+
+        # A committed branch leaves a marker row, which is kept until at least MARKER_LIFE after the run's timeout.
         marker_ends = min(request.state.expires, request.hold.first.expires if request.hold else math.inf) + MARKER_LIFE
         backoff = Backoff(request.runtime, marker_ends, longest=1, factor=2)
         while await backoff.pause():
@@ -273,11 +295,12 @@ class IncomingRequest:
                 logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
                 continue
 
-            if outcome == "expired":  # the database's clock keeps running even if this machine is suspended
+            # The database's clock says that the marker's time is up. Our monotonic clock can lag behind it if this
+            # machine was suspended.
+            if outcome == "expired":
                 break
 
-            # The database recognizes a commit by the branch's marker row. "absent" proves a rollback only before the
-            # deadline, because the row may be deleted afterwards.
+            # A missing marker proves a rollback only until ``marker_ends``, because it may be deleted afterwards.
             if outcome == "committed" or (outcome == "absent" and time.monotonic() < marker_ends):
                 await request.run_callbacks(committed=outcome == "committed")
                 return
@@ -286,7 +309,11 @@ class IncomingRequest:
 
 
 class RequestFromTest(IncomingRequest):
-    """A request made by a test client in test mode. Its handler runs directly inside the test's run (L13)."""
+    """A request made by a test client in test mode. Its handler runs directly inside the test's run (L13).
+
+    The handler shares the test's database transaction, so its work cannot be rolled back separately. If the request
+    fails after writing or registering a callback, the whole run is therefore prevented from committing.
+    """
 
     receipts = "none"
 

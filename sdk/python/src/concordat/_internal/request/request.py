@@ -7,6 +7,9 @@ which leaves the branches open for the next call. The hold records the call as a
 
 A request also collects the receipts and tickets that its own calls return. Before the transaction can commit, every
 hold must be prepared, which exchanges its ticket for receipts.
+
+A hold that is no longer wanted is *dropped*, which rolls it back. Problems are recorded with ``state.forbid``, which
+marks the run as rollback-only.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class Request:
     def __init__(
         self, runtime: Runtime, header: TransactionHeader, keys: Sequence[str], isolation: Isolation | None, limit: str
     ) -> None:
+        """``keys`` are the signing keys, and ``limit`` describes the timeout for use in error messages."""
         for install in guard_installers:
             install()
 
@@ -70,31 +74,43 @@ class Request:
         self.id = header.id
         self.state = RunState(runtime, header, keys, isolation, limit)
         self.state.in_caller = self.is_caller
-        # A service tells its caller where it has read, for ``check_protected_reads``. A serializable run does not need
-        # this, because it cannot commit at all if a branch that read has ended early.
+        # A service tells its caller which databases it has read, so that the caller can detect a later write that could
+        # lose an update (see ``check_protected_reads``). This is unnecessary when a hold is being prepared, because no
+        # write can follow. It is also unnecessary in a serializable run, which keeps all its branches until the
+        # decision.
         self.state.reports_reads = not self.is_caller and header.end != "prepare" and not header.serializable
 
-        self.schedulers: dict[Database, Scheduler] = {}  # one for each branch
+        # The request's branches. Each is wrapped in a Scheduler, which shares the branch's connection among the
+        # application's local transactions.
+        self.schedulers: dict[Database, Scheduler] = {}
         self.receipts: list[str] = []  # returned by outgoing calls
+        # Whether the request has called another service, successfully or not.
         self.called = False
         self.call_log = CallLog()
         self.calls_in_progress = 0
+        # Whether a called service has written, or a payload was added.
         self.wrote_elsewhere = False
         # True if some outgoing call's reads cannot be checked for serialization conflicts, for example because the
         # service rolled back (L17).
         self.has_unvalidated_reads = False
 
         self.hold: Hold | None = None  # the hold that keeps this request's branches for the next call
-        self.tickets = None if header.tickets is None else dict(header.tickets)  # sent with outgoing calls
+        # The latest ticket of each service, to send with outgoing calls. None if the request does not use holds.
+        self.tickets = None if header.tickets is None else dict(header.tickets)
+        # The tickets that this request's calls returned. A service passes them back to its own caller.
         self.changed_tickets: Tickets = {}
         self.begun_holds: list[RemoteHold] = []  # downstream holds that this request must prepare or drop
         self.unwanted_holds: list[RemoteHold] = []  # holds to drop, because their call failed after a redirect
+        # With holds, calls wait in this queue, because each needs the tickets that the previous one returns.
         self.call_queue = WaitQueue()
 
         self.state.second_call_advice = HOLD_OR_INDEPENDENT if header.tickets is None else REPEATED_OR_SHARED
 
+        # A Scope represents one of the application's local transactions or savepoints.
         self.open_scopes: set[Scope] = set()
+        # The scopes during which another service wrote or a payload was added. If one rolls back, the run fails.
         self._scopes_with_branches: set[Scope] = set()
+        # Each callback, with the scopes in which it was registered.
         self._callbacks: list[tuple[PendingCallback, set[Scope]]] = []
 
         # State and hooks for the adapters.
@@ -115,14 +131,22 @@ class Request:
         with self.state.mutex:
             self.state.check()
             if database not in self.schedulers:
+                # Continue the branch that an earlier call left in the hold, or create a new one.
                 held, step = (hold.take(self.state, database), hold.next_step) if hold else (None, None)
                 self.schedulers[database] = held or Scheduler(new_branch(self.state, database, step, self.in_test_mode))
+
+                # Note whether another pool in use leads to the same database. The database would refuse the second
+                # branch, and the error message can then name the real cause.
                 used = [*self.schedulers, *(hold.databases() if hold else ())]
                 self.schedulers[database].branch.twin = next(filter(database.is_twin_of, used), None)
             scheduler = self.schedulers[database]
 
+        # Holds may occupy only part of a pool, so a held branch must first wait for a free slot.
         if hold:
             lease = functools.partial(lease_for_hold, self.state, database, hold.max_holds, lease)
+
+        # A caller that has neither another branch nor any calls holds no locks. Its wait for a connection cannot be
+        # part of a deadlock, so it is allowed to wait longer.
         scheduler.branch.connect(lease, holds_nothing=self.is_caller and len(self.schedulers) == 1 and not self.called)
         return scheduler
 
@@ -148,9 +172,13 @@ class Request:
                     )
 
     def check_protected_reads(self) -> Failure | None:
-        """Fail a run that reads in one database transaction and writes in another: it could lose an update (L3).
+        """Fail the run if it has read a database in one branch and written to it in another (L3).
 
-        This applies only to *protected* reads, made at an isolation level that promises to prevent lost updates.
+        Suppose one call reads a balance at REPEATABLE READ in PostgreSQL, and a second call writes the new balance. The
+        application expects that level to detect a concurrent update, so the library calls the read *protected*. But the
+        first call's branch has already ended, and the database would let the second call overwrite the update.
+
+        Return the recorded failure, or None if there is no such database.
         """
         participants = self.state.protected_reads.intersection(map(participant_of, self.all_receipts()))
         if not participants:
@@ -196,7 +224,12 @@ class Request:
         self._callbacks.append((pending, self.open_scopes.intersection(scopes)))
 
     def callbacks(self) -> list[PendingCallback]:
-        """Return the callbacks that may still run."""
+        """Return the callbacks that may still run.
+
+        If a callback was registered in a local transaction that has rolled back, its work is undone even if the run
+        commits. Such an ``after_commit`` callback is left out, and an ``after_rollback`` callback is marked as
+        ``undone``, which makes it run after either outcome.
+        """
         marked = [
             replace(callback, undone=True) if any(scope.rolled_back for scope in scopes) else callback
             for callback, scopes in self._callbacks
@@ -254,7 +287,8 @@ class Request:
 
         wrote = [await each.branch.run(each.end_call, succeeded) for each in self.schedulers.values()]
         if succeeded:
-            self._check_obstacles()  # again, for the same reason as in _prepare
+            # Check again: ``end_call`` may have waited for another thread's local transaction, which rolled back.
+            self._check_obstacles()
 
         # If a failed request wrote in other services, those writes must not commit. Withhold their tickets, and let
         # _conclude drop the holds that the request began.
@@ -270,11 +304,12 @@ class Request:
         read_only = not succeeded or not (any(wrote) or self.wrote_elsewhere or callbacks)
         step = hold.add_step(self.state, self.schedulers, callbacks, holds)
 
+        # The hold has taken over the branches, so they are not rolled back here, even if the handler failed.
         await self._conclude(succeeded=True)
         return step, tickets, read_only
 
     async def end_and_ask_if_read_only(self) -> bool:
-        """Stop accepting work, and return whether there is nothing to commit (H2). ``vote`` may still follow."""
+        """End the application's work, and return whether it left nothing to commit. ``vote`` may still follow."""
         self._stop_work(succeeded=True)
         wrote = [
             await each.branch.run(each.branch.request_has_written, each.last_turn())
@@ -283,6 +318,7 @@ class Request:
         return not (any(wrote) or self.wrote_elsewhere or self.callbacks())
 
     def _stop_work(self, succeeded: bool) -> None:
+        """Reject all further statements and calls."""
         with self.state.mutex:
             self.state.ended = True
             # An unfinished call may already have received a response, such as a redirect.
@@ -291,6 +327,7 @@ class Request:
                 self.state.forbid("a call is still in progress: wait for all calls before you return")
 
     async def _prepare(self) -> None:
+        """Prepare the holds in other services, and then the request's own branches."""
         self._check_obstacles()
         await self._prepare_holds()
         if not self.state.failure:
@@ -301,14 +338,19 @@ class Request:
 
     def _prepare_branch(self, branch: Branch) -> None:
         if not self.state.failure:
+            # ``last_turn`` ends any local transactions that are still open, and locks the connection.
             prepare(branch, self.schedulers[branch.database].last_turn())
 
-        # Roll back right away. Another branch's serialization check may be waiting for a transaction that this branch
-        # blocks (L17).
+        # Release this branch's locks without waiting for the other branches. A serializable prepare can wait for a
+        # concurrent transaction, and that transaction may in turn be waiting for this branch (L17).
         if self.state.failure and self.header.serializable:
             branch.end(commit=False)
 
     async def _prepare_holds(self) -> None:
+        """Ask each service in which this request began a hold to prepare it, and collect the receipts.
+
+        A hold stays in ``begun_holds`` until it is prepared, so that ``_conclude`` drops it after a failure.
+        """
         while self.begun_holds and self.state.may_commit():
             await self.begun_holds[0].prepare(self.state, self.tickets, self.keep)
             if self.state.may_commit():
@@ -325,14 +367,16 @@ class Request:
 
     async def _conclude(self, succeeded: bool) -> bool:
         """Make the request's result final, and roll back unless it is a success."""
-        if not self.is_caller:  # the run may continue after this request
+        # Any holds that are still listed must be rolled back. The caller may continue after a service's request has
+        # failed, so a service waits to learn which databases those holds have read, and reports them.
+        if not self.is_caller:
             await drop_and_continue(self.state, self.unwanted_holds, self.runtime)
             await drop_and_continue(self.state, self.begun_holds, self.runtime)
 
         with self.state.mutex:
             succeeded = self.state.may_commit() and succeeded
-            # On failure, ``voted`` stays False for now, so that the timer can interrupt a statement that blocks the
-            # rollback.
+            # Setting ``voted`` makes the result final, and turns the timeout handler into a no-op. After a failure, it
+            # is set only after the rollback, because the timeout may have to interrupt a statement that blocks it.
             self.state.voted = succeeded
 
         if not succeeded:
@@ -344,6 +388,7 @@ class Request:
         return succeeded
 
     def _check_obstacles(self) -> None:
+        """Fail the run if the request's work must not commit, even though the application reported success."""
         for check in self.state.before_vote:
             check()
 

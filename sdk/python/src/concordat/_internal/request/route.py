@@ -80,7 +80,11 @@ def check_options(options: Route, known: Iterable[str]) -> None:
 
 
 def normalize(path: str) -> str:
-    """Remove extra slashes and trailing newlines. Routers tolerate them, so they could bypass a route's options."""
+    """Return the path in the form that route patterns are matched against.
+
+    A router may serve "/orders//7/" as "/orders/7". Extra slashes and trailing newlines are removed, so that a client
+    cannot evade a route's options by using such a spelling.
+    """
     return "/" + "/".join(filter(None, path.rstrip("\n").split("/")))
 
 
@@ -109,4 +113,5 @@ class RouteEntry:
         return self.incoming == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
 
     def warn(self, method: str, path: str, warning: str, pattern: str, id: str) -> None:
+        """Log a warning once for each method and ``pattern``, which is the route that the web framework matched."""
         self._warnings.log_once(warning, (method, pattern), f"{method} {path!r}", id)

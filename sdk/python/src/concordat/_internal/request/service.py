@@ -7,6 +7,10 @@ The caller may ask for a *hold*, in which the service keeps its database transac
 then carry a *ticket*, which names the process with the open connection (the *holder*) and the previous call (the
 *step*). Any other process forwards the call or asks the sender to resend it. A final OPTIONS request either prepares
 the hold or *drops* it, which rolls it back.
+
+Holds also require admission control. If all of a server's threads were waiting for a row that a hold has locked, none
+would be left to serve the call that releases the lock. ``holder.budget`` therefore counts the threads in use, and a
+request that would take the last one gets status 429. The sender then resends it.
 """
 
 from __future__ import annotations
@@ -44,12 +48,16 @@ from .serializable import check_route
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# Distinguishes two services with the same name. Every worker creates its services in the same order, so they agree.
+# Numbers the Service objects in a process, so that a forwarded call reaches the right one even if two have the same
+# name. All worker processes create their services in the same order, and therefore assign the same numbers.
 _ordinals = itertools.count()
 
 
 def _outer_request() -> IncomingRequest | None:
-    """Return the request that an outer middleware is serving. Ignore a finished one, whose context has only leaked."""
+    """Return the request that another Concordat middleware is serving further up the stack, if any.
+
+    A request that has ended does not count. It is merely left over in a context that the server has reused.
+    """
     outer = current_incoming()
     return outer if outer and not outer._request.state.ended and not outer._request.in_test_mode else None
 
@@ -67,6 +75,7 @@ def _takes_no_part(method: str, path: str) -> str:
 
 
 def _join_test(run: Request, route: RouteEntry, method: str, path: str) -> IncomingRequest | Reply:
+    """In test mode, let a test client's request run directly in the test's transaction, if the route allows it."""
     if not route.incoming:
         return text_reply(403, _takes_no_part(method, path))
     if run.header.serializable:
@@ -194,8 +203,10 @@ class Service:
             self._stopping = False  # a test may start the application again
 
     def _ordinary(self, method: str, path: str) -> IncomingRequest | Reply | None:
-        # An ASGI-to-WSGI bridge propagates the context but not the hidden header. Treating the inner request as
-        # ordinary would let its handler commit outside the transaction.
+        """Handle a request that has no transaction header, or whose route ignores the header."""
+        # The header may be missing only because an outer Concordat middleware removed it, as when a WSGI application is
+        # mounted inside an ASGI one. Treating the request as ordinary would let its handler commit outside the
+        # transaction.
         if outer := _outer_request():
             return _installed_twice(outer)
 
@@ -210,6 +221,7 @@ class Service:
     async def _begin(
         self, runtime: Runtime, method: str, path: str, arrival: Arrival
     ) -> IncomingRequest | Reply | None:
+        """Handle a request that has a transaction header."""
         route = self._route(method, path)
         if route.incoming == "ignore" and not has_dot_segment(path):
             return self._ordinary(method, path)
@@ -236,6 +248,7 @@ class Service:
         now = milliseconds(time.time())
         header, signature = verify_request(method, arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
 
+        # ``header.end`` is "prepare" or "drop" in the request that ends a hold, and empty in all other requests.
         if header.end and method != "OPTIONS":
             raise ValueError("only an OPTIONS request can end a hold")
         if has_dot_segment(path):
@@ -252,6 +265,7 @@ class Service:
         return replace(header, timeout_ms=milliseconds(timeout)), signature
 
     def _holder(self, arrival: Arrival) -> Holder:
+        """Return this process's registry of holds. It is created on first use, because the server may fork."""
         with self._mutex:
             if os.getpid() not in self._holders:
                 name = self._name or re.sub("[^A-Za-z0-9._-]", "-", arrival.service_name)[:64]
@@ -259,6 +273,7 @@ class Service:
             return self._holders[os.getpid()]
 
     def _route(self, method: str, path: str) -> RouteEntry:
+        """Return the first configured route that matches, or else the service-wide defaults."""
         methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers send HEAD to GET handlers
         for wanted, pattern, route in self._routes:
             if wanted in methods and any(fnmatchcase(normalize(path) + end, pattern) for end in ("", "/")):
@@ -281,6 +296,9 @@ class _Admission:
     warn: Callable[[str, str, str], None]
 
     async def decide(self) -> IncomingRequest | Reply:
+        """Return the request whose handler should run, or the reply to send instead."""
+        # ``tickets`` maps service names to tickets, and is None if the caller did not ask for holds. A ticket has the
+        # form HOLDER.STEP. On the first call to this service, there is no ticket under its name yet.
         tickets, name = self.header.tickets, self.holder.service_name
         ticket = (tickets or {}).get(name, "")
         holder, _, step = ticket.partition(".")
@@ -303,6 +321,7 @@ class _Admission:
             if not ticket:
                 return await self._begin_hold()
 
+        # The request refers to an existing hold, which may be in another process.
         if step and holder != self.holder.name:
             return await self._pass_on(holder)
         if self.header.end == "drop":
@@ -317,6 +336,8 @@ class _Admission:
         limit = f"its timeout, of which this service had {self.header.timeout_ms / 1000:g} s"
         request = Request(self.runtime, self.header, self.service._keys, self.route.get("isolation"), limit)
         request.state.independent = self.route.get("independent", False)
+
+        # In its own outgoing calls, the service sends BUSY as its ticket, so that ``decide`` can recognize a cycle.
         request.tickets = {**(self.header.tickets or {}), self.holder.service_name: BUSY} if holding else None
         return request
 
@@ -325,7 +346,13 @@ class _Admission:
         return IncomingRequest(request, self.signature, self.expects_work, self.warn, self.holder, span)
 
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
-        """Admit a request that is prepared when it ends. ``advice`` is shown if the run already uses its database."""
+        """Admit a request that is prepared as soon as its handler returns.
+
+        ``advice`` explains why there is no hold. It appears in the error if the run turns out to have a branch in the
+        same database already.
+        """
+        # Even a process without holds needs a free thread if it may have to forward calls to another worker's hold.
+        # ``worker.blocks`` means that forwarding occupies a server thread, as it does under WSGI.
         worker = self.arrival._worker
         must_pass_calls = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
         if not self.holder.budget.admit_request(self.signature, self._threads, must_pass_calls):
@@ -336,6 +363,7 @@ class _Admission:
         return self._join(request)
 
     async def _begin_hold(self) -> IncomingRequest | Reply:
+        """Admit the first call of a new hold, and let the other worker processes forward calls to it."""
         if obstacle := self._obstacle():
             request = self._new_request(holding=False)
             request.state.forbid(f"this service cannot hold transactions open, because {obstacle}")
@@ -355,6 +383,7 @@ class _Admission:
         return self._join(request)
 
     def _obstacle(self) -> str:
+        """Return the reason why this service cannot begin a hold, or "" if it can."""
         if not self.holder.service_name:
             return "it has no name: give the middleware the service_name option"
         if 1 in (self._threads, self.arrival.threads):
@@ -372,11 +401,14 @@ class _Admission:
         return self.arrival.obstacle
 
     async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
+        """Admit a later call to a hold in this process, or handle the request that prepares the hold."""
         request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
         if not hold:  # a new branch would not see the work of the earlier calls
             request.state.fail(lost_hold("the service rolled back the earlier calls of this transaction"))
             return await self._answer(request)
 
+        # Wait until the hold is free, and undo any calls after the ticket's step. The sender never accepted their
+        # responses, so their work must not commit.
         try:
             if await hold.enter(request.state, request.abandon):
                 request.hold = hold
@@ -386,11 +418,18 @@ class _Admission:
             await self._join(request).aend(None)
             raise
 
+        # The request that prepares the hold runs no handler. It takes over the work of all calls, and then ends like
+        # any other successful request.
         if self.header.end and not request.state.failure:
             request.adopt(hold.take_all(request.state))
         return await self._answer(request) if self.header.end or request.state.failure else self._join(request)
 
     async def _drop_hold(self, step: str) -> Reply:
+        """Roll back a hold at the sender's request.
+
+        The reply lists the hold's *protected reads*: the databases that it read at an isolation level that prevents
+        lost updates. That guarantee ends with the rollback, so the run must not write to them afterwards.
+        """
         request = self._new_request(holding=False)
         if hold := self.holder.find(self.header, step):
             request.adopt(hold.drop(request.state))
@@ -414,6 +453,7 @@ class _Admission:
         return replace(reply, callbacks_done=incoming.callbacks_done)
 
     async def _pass_on(self, holder: str) -> Reply:
+        """Forward a request to its holder if that is a worker of the same server. Otherwise respond with 421."""
         worker, relay, budget = self.arrival._worker, self.holder.relay, self.holder.budget
         if not worker or not relay.reaches(worker, holder):
             await self._read_body()
@@ -440,6 +480,7 @@ class _Admission:
         return reply or text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
 
     async def _busy(self) -> Reply:
+        """Respond with status 429, which makes the sender try again after a short delay."""
         await self._read_body()
         problem = (
             "this replica is stopping, or is reserving its last thread for held transactions: send the request again"

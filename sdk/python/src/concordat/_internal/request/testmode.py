@@ -10,6 +10,7 @@ from typing import Any
 class Mode:
     """The state of test mode."""
 
+    # If True, each transaction that allows retries is rolled back once and run again, to test that retrying is safe.
     force_retry: bool
     payloads: list[tuple[str, Any]] = field(default_factory=list)
     """The (participant, payload) pairs of all committed transactions, in order."""

@@ -26,6 +26,7 @@ class Warnings:
 
     def log_once(self, warning: str, place: object, subject: str, id: str) -> None:
         """Log a warning once per ``place``. ``warning`` is a format string that takes ``subject`` and ``id``."""
+        # setdefault is atomic, so if several threads get here at once, only one finds its own object stored.
         mark = object()
         if self._first.setdefault((warning, place), mark) is mark:  # atomic, unlike a separate check and insert
             logger.warning(warning, subject, id)

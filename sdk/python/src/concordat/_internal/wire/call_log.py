@@ -75,15 +75,24 @@ class CallLog:
     def advice_after_second_call(
         self, second: LoggedCall, participant: str, *, in_caller: bool, asked_to_hold: bool, used_pool: bool
     ) -> str:
-        """Return advice for a second-call failure, or "" if the log does not reveal the cause."""
+        """Return advice for a call (``second``) that found the run already using the database ``participant``.
+
+        Return "" if the log does not reveal the cause. The keyword arguments describe the request that made the call:
+        whether it is the caller's function, whether holds are enabled, and whether it has used a database itself.
+        """
         others = [call for call in self.calls if call is not second]
 
         if first := next((call for call in others if call.has_used(participant)), None):
             # If a hold was requested, only the service knows why it did not use one.
             return "" if asked_to_hold else _advice_for_pair(first.header, second.header)
+
+        # An earlier call to the same host got no response, so this call is probably the HTTP client's retry.
         if any(call.host == second.host and call.lost_response for call in others):
             return REPEATED
 
+        # No known call has used the database. That proves something only if the log covers the whole run: this is the
+        # caller, all other calls have finished, and the failing service called no others. If no other work could have
+        # opened the first branch either, this call must have been delivered twice.
         sees_whole_run = in_caller and second.header.leaf and all(call.ended for call in others)
         if not sees_whole_run:
             return ""

@@ -28,16 +28,18 @@ SAME_DATABASE: Final = (
     "two services, or a service and the caller, use the same database, and they cannot share a database transaction, "
     f"even with a hold: {INDEPENDENT_CALLS}"
 )
-# Unless it was asked to hold, a service cannot tell which service received the first call.
+# For when it is unknown whether both calls went to the same service.
 HOLD_OR_INDEPENDENT: Final = (
     "if both calls go to one service, set the hold option on the caller's transaction (hold=True); every service in "
     "the call chain must allow holds. If two services, or a service and the caller, use the same database, a hold does "
     f"not help: {INDEPENDENT_CALLS}"
 )
+# For two calls that reach the same service.
 ONLY_HOLD: Final = (
     "set the hold option on the caller's transaction (hold=True), so that a service runs all its calls in one database "
     "transaction; every service in the call chain must allow holds"
 )
+# For a single call that was delivered twice.
 REPEATED: Final = (
     "a client or proxy repeated a call that was already being served: give that call a longer timeout, or turn off its "
     "retries"
@@ -59,6 +61,7 @@ _FAILURES: dict[type[Error], tuple[str, str]] = {
     RunTimeoutError: ("rollback-only", "RUN_TIMEOUT"),
     RollbackOnlyError: ("rollback-only", "ROLLBACK_ONLY"),
 }
+# Maps the name of each kind of conflict in a response header to its name in the report.
 CONFLICT_KINDS: Final = {
     LOCK_TIMEOUT: "LOCK_TIMEOUT",
     "deadlock": "DEADLOCK",
@@ -83,10 +86,15 @@ class Failure:
 
     @property
     def gravity(self) -> tuple[int, bool]:
+        """A key that orders failures by severity.
+
+        A lock timeout outranks other conflicts, because the caller uses it to detect deadlocks across databases.
+        """
         return list(_FAILURES).index(self.kind), self.is_lock_timeout
 
     @property
     def header(self) -> ReceiptsHeader:
+        """The response header with which a service reports this failure to its caller."""
         detail = self.participant if self.kind is SecondCallError else self.conflict
         value = f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
         return ReceiptsHeader(value, participant=self.participant, reason=self.message)

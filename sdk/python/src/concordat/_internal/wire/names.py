@@ -33,8 +33,10 @@ def random_name(length: int, alphabet: str = string.ascii_letters + string.digit
 
 
 def participant_of(receipt: str) -> str:
+    """Return the first part of a receipt, which has the form PARTICIPANT=ID:RUN:QUALIFIER."""
     return receipt.partition("=")[0]
 
 
 def milliseconds(seconds: float) -> int:
+    """Round up to whole milliseconds, ignoring floating-point noise. The result is at least 1."""
     return max(1, math.ceil(round(seconds * 1000, 3)))

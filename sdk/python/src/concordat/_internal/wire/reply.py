@@ -19,9 +19,9 @@ class Reply:
     headers: list[tuple[str, str]]
     body: bytes
     callbacks_done: Future[None] | None = None
-    """Completes when the request's callbacks are done, like ``IncomingRequest.callbacks_done``.
+    """Completes when the ``after_commit`` and ``after_rollback`` callbacks have run, so that a shutdown can wait.
 
-    Set only for the final request that prepares work which the service kept open between calls.
+    It is set only in the reply to the request that prepares a hold, which takes over the callbacks of all its calls.
     """
 
 

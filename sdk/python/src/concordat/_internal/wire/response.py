@@ -25,10 +25,13 @@ class ReceiptsHeader:
     # The databases that were read at an isolation level that prevents lost updates, in transactions that have now
     # ended. A later write by the same run would lack that protection, and must fail.
     reads: Sequence[str] = ()
+    # The participant in which a failure occurred.
     participant: str = ""
     # One token for each service that has left its work open for further calls, instead of preparing it.
     tickets: Tickets = field(default_factory=dict)
+    # True if the call changed nothing, in which case its tickets are valid even with an error status.
     read_only: bool = False
+    # True if a database or service was unavailable to the request. Used only for diagnostics.
     unavailable: bool = False
     reason: str = ""  # the human-readable reason for a failure or refusal
     # True if everything that the request read is checked for serialization conflicts before the commit (L17).
@@ -71,6 +74,8 @@ class ReceiptsHeader:
         reads = joined("read").split("+") if joined("read") else []
         tickets = parse_tickets(joined("hold"))
         reason = parse_reason(joined("reason"))
+
+        # A malformed list invalidates a success, but a reported failure must still take effect.
         if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
             return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
 

@@ -24,8 +24,10 @@ RUN_HEADER: Final = "Concordat-Run"
 KEYS_VARIABLE: Final = "CONCORDAT_SIGNING_KEYS"
 
 
+# The maximum allowed difference between a caller's and a service's clocks, in seconds.
 CLOCK_SKEW: Final = 30.0
 
+# The required parameters of a request header, and their formats. "call" is a nonce that makes each signature unique.
 _PARAMETERS = {
     "timeout": "[0-9]{1,5}",
     "lock-timeout": "[0-9]{1,5}",
@@ -90,7 +92,8 @@ class TransactionHeader:
     tickets: Tickets | None = None
     # Set in the request that ends a hold: "prepare" to prepare its work, or "drop" to roll it back.
     end: str = ""
-    # The sender's HTTP client may follow redirects without its library noticing. This library never sends the flag.
+    # True if the sender's HTTP client would follow a redirect and lose its receipts, so the handler must not redirect.
+    # This library honors the flag, but never sends it.
     no_redirect: bool = False
     serializable: bool = False  # the caller has asked for a transaction that is serializable across databases (L17)
 
@@ -137,6 +140,8 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
         )
 
     header = _parse(signed)
+
+    # Also reject an expiry that is further away than the longest run and the clock skew can explain.
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "
@@ -155,6 +160,8 @@ def _parse(signed: str) -> TransactionHeader:
     values: dict[str, str] = {}
     for parameter in parameters:
         key, _, value = parameter.partition("=")
+
+        # Reject repeated parameters. Unknown ones are ignored, so that newer libraries can add more.
         if key == "sig" or (key in (*_PARAMETERS, "hold", "end") and key in values):
             raise malformed
         values[key] = value

@@ -50,10 +50,12 @@ from .rollback import RollbackHooks
 from .session import FirstSession, SessionChanges
 
 _DIALECTS: dict[str, Dialect] = {"postgresql": POSTGRES, "mysql": MYSQL}
-_ROLLBACK_IS_WANTED = "rollback_is_wanted"  # a key in a wrapper's per-run state, set by set_rollback
+# A key in a wrapper's per-run state. True if the application asked for a rollback with ``set_rollback``.
+_ROLLBACK_IS_WANTED = "rollback_is_wanted"
 
 
 def install() -> None:
+    """Patch Django's existing and future database wrappers, and register this adapter's hooks with the library."""
     has_wrapped.set()
     create = connections.create_connection
     vars(connections)["create_connection"] = lambda alias: _extend(create(alias))
@@ -92,9 +94,9 @@ def _refusal(alias: str) -> str:
 
 
 def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
-    """Outside a run, attach a callback to the enclosing atomic block.
+    """Outside a run, attach a callback to the enclosing atomic block. Return False if there is no such block.
 
-    If several databases have one, use the transaction that began last.
+    If blocks are open on several databases, the callback waits for the transaction that began last.
     """
     wrappers: Sequence[Any] = connections.all(initialized_only=True) if settings.configured else []
     in_atomic = [wrapper for wrapper in wrappers if isinstance(wrapper, _Mixin) and wrapper.in_atomic_block]
@@ -112,8 +114,8 @@ def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
 def _watch_atomic_blocks() -> None:
     """Patch ``atomic`` to detect silent rollbacks.
 
-    If code inside a block catches an ORM error, Django rolls the block back on exit without raising, whichever database
-    it uses.
+    If code inside a block catches an ORM error and carries on, Django rolls the block back on exit without raising. The
+    handler then reports success, and the rest of the distributed transaction would commit without those writes.
     """
     original = transaction.Atomic.__exit__
 
@@ -127,6 +129,7 @@ def _watch_atomic_blocks() -> None:
 
 
 def _extend(wrapper: Any) -> Any:
+    """Add the mixin to a wrapper, unless its database is configured to stay outside all transactions."""
     options = wrapper.settings_dict.get("CONCORDAT", {})
     if unknown := options.keys() - {"PARTICIPANT", "STRICT", "OUTSIDE"}:
         raise ImproperlyConfigured(f"database {wrapper.alias!r}: CONCORDAT has the unknown keys {sorted(unknown)}")
@@ -142,6 +145,7 @@ def _extend(wrapper: Any) -> Any:
 
 @functools.cache
 def _with_mixin(backend: Any) -> Any:
+    """Return a subclass of ``backend`` whose transaction attributes have separate values inside and outside a run."""
     members = {name: _state_property(name) for name in _blank_state()}
     return type(backend.__name__, (_Mixin, backend), {**members, "__module__": backend.__module__})
 
@@ -176,6 +180,7 @@ def _state_property(name: str) -> property:
     return property(lambda self: _state(self)[name], lambda self, value: _state(self).update({name: value}))
 
 
+# A stand-in base class for the type checker. At run time, super() leads to the backend's DatabaseWrapper.
 _Backend: Any = object
 
 
@@ -191,19 +196,24 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
     def _init_mixin(self) -> None:
         self._concordat_dialect = _DIALECTS.get(self.vendor, UNSUPPORTED)
+        # The loan whose connection should return to this wrapper, or None if there is none or it was detached.
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
         self._last_request: Request | None = None  # the request that last used the session
+        # The SET statements that ran on the wrapper's own connection outside a run. Holds need to know about them.
         self._session_changes = SessionChanges()
+        # While ``_connect_within`` is running, its limit on the wait for the pool, in seconds.
         self._pool_wait: float | None = None
         self._rollback_hooks = RollbackHooks()
         self.execute_wrappers.insert(0, _guard)
 
     def ensure_connection(self) -> None:
+        # During a loan, outside work may open a second connection. The loan must not return in the middle of that.
         with self._loan_lock if self._loan and not current() else nullcontext():
             super().ensure_connection()
 
     def connect(self) -> None:
+        """Inside a run, connect the wrapper to the request's branch instead of opening a database connection."""
         request = current()
         if not request:
             self._session_changes = SessionChanges()
@@ -211,6 +221,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
             return
 
         request.state.check()
+
+        # Leave the run's context temporarily, so that the attributes show the wrapper's original state.
         with Bound(OUTSIDE):
             _refuse_open_transaction(self, request)
             autocommit = self.settings_dict["AUTOCOMMIT"]
@@ -220,6 +232,9 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
         scheduler = request.join(database, lambda wait: _Loan(self, database, request, wait).lease)
         branch = scheduler.branch
+
+        # A later call in a hold gets the first call's connection. Once per call, apply the settings, such as a tenant,
+        # that this thread's own connection would have had. ``lease.pooled`` is the FirstSession that does this.
         if branch.held and branch not in request.storage:
             request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
@@ -276,6 +291,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
         if current():  # drop the argument that makes SQLite send BEGIN
             super().set_autocommit(autocommit)
         else:
+            # Django switches autocommit at both ends of an outermost atomic block. Start a new list of rollback hooks,
+            # and run any that are due from the transaction that has just ended.
             ended, self._rollback_hooks = self._rollback_hooks, RollbackHooks()
             super().set_autocommit(autocommit, *args, **options)
             ended.run()
@@ -296,6 +313,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
             _state(self)[_ROLLBACK_IS_WANTED] = rollback
 
     def _before_block_ends(self, raised: bool) -> None:
+        """Tell the library if Django is about to roll back an atomic block that the application expects to commit."""
         is_outermost = not self.savepoint_ids
         savepoint = None if is_outermost else self.savepoint_ids[-1]
         if not is_outermost and not savepoint:  # a block without a savepoint leaves the rollback to an outer block
@@ -325,10 +343,12 @@ class _Mixin(_Backend):  # type: ignore[misc]
         return super().chunked_cursor()
 
     def _notice_other_session(self) -> None:
-        """Clear the backend's cached session state, such as the search path that django-tenants remembers.
+        """Clear the backend's cached session state whenever the thread switches between a run and other work.
 
-        When the thread switches between a run and other work, the session may have been replaced or rolled back.
-        Backends must clear such caches in ``close``, so call it while the wrapper temporarily has no connection.
+        For example, django-tenants remembers that it has set the search path, and does not set it again. After a
+        switch, however, the wrapper may have a different connection, or the SET may have been rolled back. Backends
+        clear such caches in ``close``, so this method calls it while the connection is hidden and cannot really be
+        closed.
         """
         request = current()
         if request is self._last_request:
@@ -345,6 +365,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
                 state.update(saved)
 
     def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
+        """Inside a run, postpone the hook further, from the end of its atomic block to the global commit."""
         if (request := current()) and callable(func):
             super().on_commit(lambda: request.add_callback(func))  # Django drops it if its block rolls back
         else:
@@ -374,8 +395,8 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
         is_open = is_open or wrapper._concordat_dialect.is_in_transaction(wrapper.connection)
 
     if request.in_test_mode:
-        # Allow a test's own transaction. An atomic block nested inside a TestCase's blocks belongs to the application,
-        # however, and would fail in production.
+        # Django's TestCase wraps each test in atomic blocks, which are allowed. If the innermost block is not one of
+        # those, the application opened it, and the same code would fail in production.
         of_test_case = [getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks]
         is_open = any(of_test_case) and not of_test_case[-1]
 
@@ -387,7 +408,11 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
 
 
 def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, details: dict[str, Any]) -> Any:
-    """Check each statement, and reject it if it would not commit when the application expects."""
+    """Reject a statement that would not commit when the application expects it to.
+
+    This is installed as an execute wrapper, so Django calls it for every statement. Outside a run, it also records
+    changes to the session.
+    """
     wrapper, request = details["connection"], current()
     if not request:
         if wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT"):
@@ -424,11 +449,13 @@ class _Loan:
             self.lease = Lease(connection, lambda: None, lambda: None, in_transaction=wrapper.in_atomic_block)
             return
 
+        # ``borrowed`` means that the caller was already using this connection, so it may have locks and settings that
+        # must survive the run.
         self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
         if request.hold:
             self.lease.pooled = FirstSession(wrapper, was_open)
-            # The application changed this session, and would send its reset to a different connection. Close this one
-            # afterwards instead of reusing it.
+            # The application has run a SET on this connection, and will probably undo it when the request ends. By then
+            # the thread has a different connection, so this one keeps the setting, and must not be reused.
             if self._session_changes:
                 self.lease.release = self._discard
 
@@ -436,14 +463,15 @@ class _Loan:
             wrapper.connection, wrapper._loan = None, None if request.hold else self
 
     def _give_back(self) -> None:
+        """Return the connection to its wrapper if the wrapper can take it, and close whichever one is left over."""
         wrapper, spare = self._wrapper, self.lease.connection
 
         # Do not block. If the lock is taken, the wrapper is connecting, and may be waiting for this very connection to
         # return to the pool.
         if wrapper._loan_lock.acquire(blocking=False):
             try:
-                # Outside work may have opened a second connection. Only the wrapper's own thread can tell that it is
-                # idle.
+                # If outside work has opened a second connection meanwhile, replace that one, but only if it is idle.
+                # That is certain only on the wrapper's own thread, with no transaction open.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
@@ -462,6 +490,7 @@ class _Loan:
         self._database.discard(self.lease.connection)
 
     def _note_loss(self) -> None:
+        """Prevent retries if the caller has lost its original connection. A retry would run without its settings."""
         if self.lease.borrowed:
             self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
 
@@ -547,7 +576,11 @@ class _ImpatientPool:
 
 
 def _with_wrappers_of_this_thread(callback: Callback) -> Callback:
-    """Wrap a callback so that, on another thread, it uses new connections with this thread's tenant."""
+    """Wrap a callback so that it sees the same databases and tenant even if it runs on another thread.
+
+    Django's wrappers are per thread, and extensions store the tenant on them. The other thread therefore temporarily
+    uses copies of this thread's wrappers, which open their own connections.
+    """
     thread, request = threading.current_thread(), current()
     if not settings.configured or (request and request.in_test_mode) or inspect.iscoroutinefunction(callback):
         return callback

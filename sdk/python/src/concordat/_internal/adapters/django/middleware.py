@@ -82,6 +82,8 @@ class Middleware:
             with incoming.context():
                 response = self._get_response(request)
         except BaseException:
+            # Django normally turns exceptions into responses before they get here. This one propagates, so roll back
+            # without a response.
             incoming.end(None, responds=False)
             raise
 
@@ -109,6 +111,7 @@ class Middleware:
         return _finish(request, incoming, response, await incoming.aend(response.status_code, response.items()))
 
     def _arrival(self, request: HttpRequest) -> Arrival | None:
+        """Describe the request and its server for Service, or return None if there is no transaction header."""
         if not Arrival.has_header(request.scope if isinstance(request, ASGIRequest) else request.META):
             return None
         _watch_rest_framework()  # doing this at startup would change the application's import order
@@ -133,11 +136,13 @@ class Middleware:
 
 
 def _default_name() -> str:
+    """Return the default service name, which is the name of the Django project's package."""
     # ROOT_URLCONF may be missing if another middleware sets the URLconf for each request.
     return str(getattr(settings, "ROOT_URLCONF", "")).partition(".")[0]
 
 
 def _hide_header(request: HttpRequest) -> None:
+    """Remove the transaction header from everywhere that a view could find it and forward it to another service."""
     if "HTTP_CONCORDAT_TRANSACTION" not in request.META:
         return
 
@@ -148,11 +153,16 @@ def _hide_header(request: HttpRequest) -> None:
 
 
 async def _server_loop() -> asyncio.AbstractEventLoop:
+    """Return the ASGI server's event loop. Synchronous code reaches that loop by calling this with async_to_sync."""
     return asyncio.get_running_loop()
 
 
 class _PassedWSGIRequests(WSGIHandler):
-    """Handles requests forwarded by other workers, using the existing middleware instance, which owns the holds."""
+    """Handles requests forwarded by other worker processes.
+
+    An ordinary WSGIHandler would build a new middleware chain. This one calls the existing Middleware instance, because
+    that instance owns the holds.
+    """
 
     def __init__(self, middleware: Middleware) -> None:
         self._middleware = middleware
@@ -166,6 +176,8 @@ class _PassedWSGIRequests(WSGIHandler):
 
 
 class _PassedASGIRequests(ASGIHandler):
+    """The ASGI counterpart of the handler above."""
+
     def __init__(self, middleware: Middleware) -> None:
         self._middleware: Any = middleware if iscoroutinefunction(middleware) else sync_to_async(middleware)
 
@@ -243,7 +255,10 @@ class _ReplyResponse(HttpResponse):
 
 def _response(request: HttpRequest, reply: Reply) -> HttpResponse:
     response = _ReplyResponse(reply)
-    if reply.status in (421, 429):  # these are routine, and Django would log a warning for each
+
+    # These statuses only ask the sender to try again, because this is the wrong replica or a busy one. They are
+    # routine, so stop Django from logging a warning for each.
+    if reply.status in (421, 429):
         vars(response)["_has_been_logged"] = True
     _delay_stop(request, response, reply.callbacks_done)
     return response
@@ -260,6 +275,7 @@ def _delay_stop(request: HttpRequest, response: HttpResponseBase, callbacks_done
 def _finish(
     request: HttpRequest, incoming: IncomingRequest, response: HttpResponseBase, reply: Reply | None
 ) -> HttpResponseBase:
+    """Return the view's response with the receipts added or, if there is one, the library's ``reply`` instead."""
     if reply:
         replacement = _response(request, reply)
         _after_close(replacement, response.close)  # the original response may have an open file

@@ -18,6 +18,7 @@ _positions = itertools.count()
 class _Hook:
     callback: Callable[[], None]
     savepoints: set[str | None]  # the savepoints that were open when the hook was added
+    # True once the transaction, or one of those savepoints, has been rolled back.
     undone: bool = False
 
 

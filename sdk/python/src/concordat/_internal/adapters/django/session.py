@@ -1,9 +1,12 @@
 """Gives each call the session settings that it expects, when several calls share one connection (H3).
 
 In a *hold*, a service keeps its database transaction open between calls, so later calls reuse the first call's
-connection. A database backend, or a receiver of the connection_created or request_started signal, may have set a tenant
-on that connection before the transaction began. To stop later calls from inheriting that tenant, this module reads the
-settings from the connection that each call would normally have used, and copies them to the held one.
+connection. Suppose that a receiver of the request_started signal runs ``SET app.tenant`` for every request. It runs
+before the middleware, and therefore on the thread's own connection. The second call would then set its tenant on one
+connection, but run its queries on the held one, which still has the first call's tenant.
+
+To prevent that, SessionChanges records which settings are changed outside transactions. When a later call starts to use
+the held connection, FirstSession copies their values to it from the call's own connection.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from ..dbapi import Connection
 
 # A cheap pre-filter, because every statement outside a run is checked.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
+# The SET statements that Django itself sends. They do not select a tenant, so they are ignored.
 _OF_DJANGO = ("SET SQL_AUTO_IS_NULL", "SET SESSION TRANSACTION ISOLATION", "SET foreign_key_checks", "SET TRANSACTION")
 
 
@@ -32,12 +36,15 @@ class SessionChanges:
     """The changes that statements outside a run have made to one connection's session."""
 
     names: set[str] = field(default_factory=set)  # the PostgreSQL settings that were changed
-    others: int = 0  # a hash of the statements whose effect cannot be read back
+    # A hash of the remaining changes, such as any SET or USE in MySQL. The library cannot copy these to another
+    # connection, but the hash shows whether two connections received the same statements.
+    others: int = 0
 
     def __bool__(self) -> bool:
         return bool(self.names or self.others)
 
     def note(self, text: Any, parameters: object, wrapper: Any) -> None:
+        """Record a statement if it changes the session."""
         sql = text.as_string(wrapper.connection) if hasattr(text, "as_string") else str(text)  # psycopg's composed SQL
         may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
         if not may_change_session or sql.startswith(_OF_DJANGO):
@@ -54,6 +61,7 @@ class FirstSession:
     """The session state with which a held branch began."""
 
     def __init__(self, wrapper: Any, was_open: bool) -> None:
+        """``wrapper`` is the first call's DatabaseWrapper. ``was_open`` says whether it was already connected."""
         self.changes: SessionChanges = wrapper._session_changes
         self._options = repr(wrapper.settings_dict["OPTIONS"])
         self._was_open = was_open
@@ -64,6 +72,7 @@ class FirstSession:
         with Bound(OUTSIDE):
             others, values = self._inspect(held, wrapper)
 
+        # Connection options and hashed changes cannot be copied, so they must match the first call's.
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
             raise request.state.forbid(
                 f"this call expects a different session of {wrapper.alias!r} from the one that the transaction's first "
@@ -77,13 +86,19 @@ class FirstSession:
                 held.execute(f"SELECT pg_catalog.set_config('{name}', %s, false)", [value]).close()
 
     def _inspect(self, held: Connection, wrapper: Any) -> tuple[int, dict[str, object]]:
-        """Return ``SessionChanges.others`` and the setting values for the connection that the call would have used."""
+        """Examine the connection that the call would have used without a hold, opening it if necessary.
+
+        Return the hash of its changes that cannot be copied, and the values of the settings that can.
+        """
         was_open = wrapper.connection is not None
+
+        # The sessions can differ if either has received a SET, or if a signal receiver configures new connections.
         may_differ = (
             self.changes or connection_created.has_listeners(type(wrapper)) or (was_open and wrapper._session_changes)
         )
 
-        # A stored function may have set a tenant on either connection before the call joined the run.
+        # A stored function can change a setting without a visible SET. If application code may have used either
+        # connection before the run, also compare the settings that functions are known to change.
         of_functions = _listed_settings(held) if may_differ or was_open or self._was_open else []
         if not may_differ and not of_functions:  # the usual case, which needs no second connection
             return 0, {}
@@ -107,7 +122,7 @@ class FirstSession:
 
 
 def _listed_settings(held: Connection) -> list[str]:
-    """Return the session settings that the database lists as being changed by stored functions."""
+    """Return the session settings that, according to the database's administrator, stored functions may change."""
     if not held.branch.tracks_settings:
         return []
     with held.branch.lock:

@@ -62,6 +62,7 @@ _DRIVERS: dict[str, Dialect] = {
 }
 
 
+# The time limit, in seconds, for the pool checkout that the library is currently making.
 _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
 
 
@@ -115,6 +116,7 @@ def _refusal(engine: Engine) -> str:
 
 
 def _check_private_parts(engine: Engine) -> None:
+    """Raise RuntimeError if this version of SQLAlchemy lacks a private attribute that the adapter relies on."""
     fairy = getattr(sqlalchemy.pool, "_ConnectionFairy", None)
     parts = [(engine.dialect, "_on_connect_isolation_level"), (fairy, "_close_special"), (fairy, "_connection_record")]
     parts.append((engine.pool, "_creator"))
@@ -126,10 +128,13 @@ def _check_private_parts(engine: Engine) -> None:
 
 
 class _Engine(Database):
+    """The library's view of a wrapped engine with a blocking driver."""
+
     def __init__(self, engine: Engine, participant: str | None, delay_commit_listeners: bool | None) -> None:
         super().__init__(_DRIVERS.get(engine.driver, UNSUPPORTED), participant, _refusal(engine))
         self.engine = engine
         self.delay_commit_listeners = delay_commit_listeners
+        # If ``may_route`` is true, the server, database and user that the first connection reached.
         self._destination: object = None
         if engine.url.database:
             self.address = "sqlalchemy", engine.url.host, engine.url.port, engine.url.database
@@ -144,7 +149,11 @@ class _Engine(Database):
 
     @property
     def may_route(self) -> bool:
-        """Whether application code opens a new connection for every checkout, and so could pick the database."""
+        """Whether different checkouts may lead to different databases.
+
+        Multi-tenant applications achieve that with a NullPool, which connects anew for each checkout, and a ``creator``
+        function or ``do_connect`` listener that picks the tenant's database.
+        """
         pool = self.engine.pool
         if not isinstance(pool, NullPool) or not self.dialect.destination:
             return False
@@ -187,6 +196,8 @@ class _Engine(Database):
 
 
 class _AsyncEngine(_Engine):
+    """An engine with an asyncio driver. Its blocking-style code runs in SQLAlchemy's greenlets."""
+
     blocks = False
 
     def new_lock(self, state: RunState) -> AbstractContextManager[object]:
@@ -214,6 +225,8 @@ class _AsyncEngine(_Engine):
 
 
 class _GreenletLock(AbstractContextManager[None]):
+    """An asyncio lock that blocking-style code can acquire from inside a SQLAlchemy greenlet."""
+
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
@@ -235,7 +248,9 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
         return base.connect(pool)
 
     members = {"connect": connect, "_concordat": database, "__module__": base.__module__}
-    if issubclass(base, QueuePool):  # QueuePool has no per-checkout timeout
+
+    # QueuePool has no per-checkout timeout, so make its pool-wide timeout respect ``_pool_wait``.
+    if issubclass(base, QueuePool):
         members["_timeout"] = property(
             lambda pool: None if (t := vars(pool)["_timeout"]) is None else min(t, _pool_wait.get()),
             lambda pool, timeout: vars(pool).update(_timeout=timeout),
@@ -244,8 +259,11 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 
 
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
+    """Return a new proxy for the request's branch, acquiring the real connection on first use."""
     if database.may_route:
-        # Each request may be routed to a different database, so it needs its own copy of the cached information.
+        # Each request may reach a different database, so it needs its own copy of what the library has cached. Within a
+        # request, all checkouts get the first connection. To make sure that a later checkout does not expect another
+        # database, open a trial connection, which ``lease`` compares with the first.
         database = (request.hold or request).storage.setdefault(database, copy.copy(database))
         if database._destination:
             try:
@@ -290,12 +308,18 @@ class _ListenerState:
 
 
 def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bool) -> None:
-    """Fire the pool's events on a held connection. ``begins_call`` is True for the first checkout of a call."""
+    """Fire the pool's events on a held connection. ``begins_call`` is True for the first checkout of a call.
+
+    The connection does not return to the pool between calls. To let the listeners remove one call's tenant and set the
+    next call's, this function simulates a checkin followed by a checkout.
+    """
     branch, request = connection.branch, connection.request
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
 
-    if begins_call and not branch.held:  # the pool itself has just called the listeners
+    # This is the hold's very first checkout, so the real pool has just called the listeners. Setting
+    # ``unrestorable_session`` makes a second call fail with that explanation.
+    if begins_call and not branch.held:
         states[record] = _ListenerState.of(connection)
         if _configures_new_connections(pool):
             branch.unrestorable_session = (
@@ -309,8 +333,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             pool.dispatch.reset(connection, record, PoolResetState(True, False, True))
             pool.dispatch.checkin(connection, record)
 
-    # In PostgreSQL, every call starts with the settings from the first checkout. Listeners must see the matching state,
-    # because they may cache what they have set, or reset the tenant only if their request had one.
+    # In PostgreSQL, the library resets the session after each call to its state at the first checkout. A listener may
+    # have noted in ``connection.info`` which tenant it last set, in order to skip a redundant SET. Reset those notes as
+    # well, so that they match the session.
     state, restores_settings = states[record], branch.saves_settings
     if begins_call and restores_settings:
         for actual, saved in (connection.info, state.info), (connection.record_info, state.record_info):
@@ -320,12 +345,16 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     unrestorable = branch.unrestorable_session
     try:
         with nullcontext() if restores_settings else _keeping_user_variables(connection, begins_call):
+            # Run the checkin listeners with the context variables of the request that configured the session, because
+            # they may reset the tenant only if that request had one.
             (state.variables.copy() if begins_call else copy_context()).run(check_in)
             pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
         raise request.state.forbid(f"a pool listener failed on the held session: {error}") from error
 
-    if not restores_settings:  # the listeners will undo their own changes, as they do between any two requests
+    # In MariaDB and MySQL, a SET normally rules out further calls, because the library cannot undo it. The listeners'
+    # statements are exempt, since the listeners undo their own changes, as they do between any two requests.
+    if not restores_settings:
         branch.unrestorable_session, states[record] = unrestorable, _ListenerState.of(connection)
 
 
@@ -333,9 +362,10 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
 def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> Iterator[None]:
     """Run pool listeners so that they find a MariaDB or MySQL session in the state in which they left it.
 
-    Ending a call resets user variables, but no other settings, to their values at the first checkout. A listener that
-    believes it has already cleared @tenant would then leave the first call's tenant in place. To prevent that, the
-    listeners' statements are recorded, and replayed at the start of each call.
+    At the end of each call, the library resets user variables to their values at the first checkout. Suppose a listener
+    sets @tenant for call 1, and clears it for call 2. The reset brings back call 1's tenant, and the listener,
+    believing that the variable is already clear, leaves it in place for call 3. To prevent that, the listeners'
+    statements are recorded, and replayed at the start of each call.
     """
     branch = connection.branch
     assert connection.request.hold
@@ -346,6 +376,7 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
             getattr(cursor, method)(*args, **options)
 
     def remember(statement: Statement, call: CursorCall) -> None:
+        """Record a statement that may change the session. A repeated statement moves to the end of the list."""
         may_call_function = "( " in statement.outline
         if (statement.traits or may_call_function) and not statement.is_dml:
             sent[:] = [*(earlier for earlier in sent if earlier != call), call]
@@ -359,6 +390,7 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
 
 
 def _configures_new_connections(pool: Pool) -> bool:
+    """Return whether the pool is a NullPool with application listeners, which expect a fresh session every time."""
     listeners = [*pool.dispatch.connect, *pool.dispatch.checkout] if isinstance(pool, NullPool) else []
     return any(not getattr(listener, "__module__", "").startswith("sqlalchemy.") for listener in listeners)
 
@@ -372,7 +404,9 @@ class PooledConnection(Connection):
         super().__init__(request, scheduler, autocommit)
         self.is_valid = True
         self.session_scope: Scope | None = None  # the scope of the session that opened this connection
+        # Called after each local commit, so that the session's commit listeners can be postponed.
         self.after_commit: Callable[[], None] | None = None
+        # The transaction that the latest ``rollback`` ended, for ``_close_special``.
         self._rolled_back: LocalTransaction | None = None
 
         self._pooled = pooled = self.branch.lease.pooled
@@ -400,22 +434,29 @@ class PooledConnection(Connection):
             self.after_commit()
 
     def rollback(self) -> None:
+        """Roll back the local transaction, and decide whether that counts against the calls made inside it.
+
+        If the application calls a service that writes and then rolls back, the run must fail, because the service's
+        write cannot be undone. A Scope records both facts, as ``has_branches`` and ``rolled_back``. However, SQLAlchemy
+        also rolls back when a session is merely closed, which is harmless if the session only read.
+        """
         transaction = self._rolled_back = self._transaction
         if not (transaction and transaction.scope and self.session_scope):
             super().rollback()
             return
 
-        # If the application calls another service inside a transaction and then rolls back, the run must fail, because
-        # the service's writes cannot be undone. Scopes track this. SQLAlchemy also rolls a connection back when its
-        # session is merely closed, so count this rollback only if it discards writes. The session's own scope, which
-        # begins earlier, records explicit rollbacks.
+        # The session's transaction may have begun, and made calls, before it took this connection. Count the rollback
+        # in both scopes, but only if it discards writes. An explicit session.rollback() is recorded in sessions.py.
         transaction.scope.has_branches |= self.session_scope.has_branches
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote
         self.session_scope.rolled_back |= transaction.scope.rolled_back
 
     def _close_special(self, transaction_reset: bool = False) -> None:
-        """Called by SQLAlchemy if closing a Connection caused a rollback, which is harmless if it only read."""
+        """Close the proxy. SQLAlchemy calls this with ``transaction_reset`` if closing has caused a rollback.
+
+        As in ``rollback``, such an implicit rollback counts only if the transaction wrote.
+        """
         if transaction_reset and self._rolled_back and self._rolled_back.scope:
             self._rolled_back.scope.rolled_back &= self._rolled_back.wrote
         self.close()
@@ -428,6 +469,7 @@ class PooledConnection(Connection):
 
 
 def _intercept(original: Callable[..., None], in_run: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a method of SQLAlchemy's dialect, so that ``in_run`` handles it for the library's connection proxies."""
     @functools.wraps(original)
     def method(connection: Any, *args: Any) -> None:
         (in_run if isinstance(connection, Connection) else original)(connection, *args)

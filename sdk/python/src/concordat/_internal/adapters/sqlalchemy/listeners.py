@@ -22,6 +22,7 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from ...request.request import Request
 
+# The attributes of a plain Session. Any others, and ``info``, are assumed to contain the application's data.
 _BUILT_IN = {*vars(Session()), *dir(Session)} - {"info"}
 _REMEDY = (
     "make the listeners defer their side effects with concordat.after_commit, and pass delay_commit_listeners=False to "
@@ -58,12 +59,17 @@ class RollbackListeners:
     """The rollback listeners of one session in one request. They run once if the run undoes its local commits."""
 
     def __init__(self, request: Request, session: Session, own: Callable[[Session], None]) -> None:
+        """``own`` is the library's own rollback listener, which must not be called again later."""
         self._request = request
         self._session = session
         self._own = own
         self._collected: dict[str, Any] | None = None  # the session's data at its latest commit
 
     def note_commit(self, on_loop: bool) -> None:
+        """At a local commit, arrange for the listeners to run if the distributed transaction rolls back.
+
+        ``on_loop`` is True for an asyncio engine, whose listeners must run in a SQLAlchemy greenlet.
+        """
         request, session = self._request, self._session
         dispatch: Any = session.dispatch
         listeners = [listener for listener in dispatch.after_rollback if listener is not self._own]
@@ -80,6 +86,7 @@ class RollbackListeners:
             for listener in soft_listeners:
                 listener(argument, transaction)
 
+        # Register the callback only at the first commit. Later commits just update the data that it will see.
         if self._collected is None:
             request.add_callback(functools.partial(util.greenlet_spawn, call) if on_loop else call, on_rollback=True)
         self._collected = _collected(session)
@@ -91,12 +98,16 @@ class CommitListeners:
     def __init__(
         self, request: Request, session: Session, own: Callable[[Session], None], on_rollback: RollbackListeners
     ) -> None:
+        """``own`` is the library's own commit listener, which still runs at the local commit."""
         self._request = request
         self._on_rollback = on_rollback
+        # ``_argument`` is the session that the listeners will receive. ``detach`` may replace it with a stand-in.
         self._session = self._argument = session
         self._own = own
+        # The application's data on the session when this request first used it, and at each local commit.
         self._initial = _collected(session)
         self._at_commits: list[dict[str, Any]] = []
+        # The session's real listeners, while ``intercept`` has swapped them out.
         self._suspended: Any = None
 
     def intercept(self, on_loop: bool, declared: bool) -> None:
@@ -106,7 +117,8 @@ class CommitListeners:
         ``delay_commit_listeners=True``.
         """
         dispatch: Any = self._session.dispatch
-        # A session may have several connections, and a connection may outlive its session.
+        # This is called once for each connection that commits. Skip it if another of the session's connections has
+        # already done the swap, or if the connection is being used after its session has ended.
         if self._suspended is not None or not self._session.in_transaction():
             return
 
@@ -122,11 +134,13 @@ class CommitListeners:
             self._suspended, dispatch.after_commit = dispatch.after_commit, delay
 
     def restore(self) -> None:
+        """Put back the listeners that ``intercept`` swapped out."""
         dispatch: Any = self._session.dispatch
         if self._suspended is not None:
             dispatch.after_commit, self._suspended = self._suspended, None
 
     def _delay(self, listeners: Iterable[Callable[[Session], object]], on_loop: bool, declared: bool) -> None:
+        """Schedule the listeners for the global commit, or fail the run if the application has not allowed that."""
         self._at_commits.append(_collected(self._session))
         if not declared:
             self._request.state.forbid(
@@ -136,6 +150,7 @@ class CommitListeners:
         if self._request.state.failure:  # an exception here would leave the session in the middle of its commit
             return
 
+        # SQLAlchemy is about to expire the session's objects. Save their attributes for the listeners to read.
         loaded = [(instance, dict(inspect(instance).dict)) for instance in self._session]
 
         def call() -> None:
@@ -151,7 +166,9 @@ class CommitListeners:
     def check(self) -> None:
         """Fail the run if the session's data changed after a local commit.
 
-        The library cannot tell which part of the data belongs to which local transaction.
+        Suppose a handler collects an event in ``session.info`` and commits, and then collects another and rolls back.
+        The first event is still there, because its listeners have been postponed. At the global commit, they would see
+        a mixture that the library cannot separate.
         """
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.state.forbid(
@@ -160,7 +177,10 @@ class CommitListeners:
             )
 
     def detach(self) -> None:
-        """Move the collected data off the session, so that its next commit does not send that data."""
+        """Move the collected data to a stand-in session, and reset the real one for its next user.
+
+        The listeners have not cleared that data yet, so the session's next commit would otherwise send it.
+        """
         if not self._at_commits or self._at_commits[-1] == self._initial:
             return
 

@@ -80,6 +80,7 @@ def _defer_callback(function: Callable[[], None], on_rollback: bool) -> bool:
     return True
 
 
+# Let ``after_commit`` and ``after_rollback`` offer their callbacks to this module.
 followers.append(_defer_callback)
 
 

@@ -25,6 +25,7 @@ from . import ordinary
 from .engines import PooledConnection, wrapped_database
 from .listeners import CommitListeners, RollbackListeners
 
+# The advice for a session or connection whose transaction began before the run.
 _OLDER = "commit or close the session before the transaction function, or open one inside the transaction"
 
 _undone: weakref.WeakSet[InstanceState[Any]] = weakref.WeakSet()  # objects that a failed run has written
@@ -35,17 +36,25 @@ class _Sessions:
 
     def __init__(self, request: Request) -> None:
         self.request = request
+        # The sessions that have begun a transaction in this request, each with its postponed commit listeners.
         self.begun: dict[Session, CommitListeners] = {}
         # The objects that were flushed. The value is True for an insert, and False for an update.
         self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()
         self.scopes: dict[SessionTransaction | None, Scope] = {}  # one for each uncommitted transaction
+        # In test mode, the test's own connections on which ``join_test`` has set a savepoint.
         self._test_connections: set[Connection] = set()
+
+        # Run ``check`` before the prepare. Afterwards, a caller runs ``end``, and a service ``_detach_listeners``.
         request.state.before_vote.append(self.check)
         request.after_run.append(self.end)
         request.after_response.append(self._detach_listeners)
 
     def join_test(self, connection: Connection) -> bool:
-        """If a test bound a session to this connection, run inside a savepoint on it, and return True."""
+        """Return whether a test has bound one of the sessions to this connection, and if so, let the run use it.
+
+        Test fixtures commonly do that in order to roll everything back afterwards. The run becomes a savepoint in the
+        fixture's transaction.
+        """
         if connection not in self._test_connections and any(session.bind is connection for session in list(self.begun)):
             query(connection.connection, "SAVEPOINT concordat_run")
             self._test_connections.add(connection)
@@ -66,6 +75,7 @@ class _Sessions:
             listeners.detach()
 
     async def end(self, committed: bool) -> None:
+        """Clean up after a caller's run: reset its sessions, and end any savepoints that ``join_test`` set."""
         if not committed:
             self._detach_listeners()
 
@@ -95,6 +105,9 @@ class _Sessions:
                         session.commit()
                     finally:
                         session.expire_on_commit = expire
+
+            # After a local commit, SQLAlchemy considers these objects saved, although their rows have now been rolled
+            # back. Remove the inserted ones from their sessions, and remember all of them for ``_refuse_undone``.
             for state, inserted in () if committed else list(self.written.items()):
                 _undone.add(state)
                 if inserted and state.session:
@@ -143,15 +156,17 @@ def _note_end(session: Session, transaction: SessionTransaction) -> None:
         listeners.restore()  # in case the commit failed on another of the session's connections
 
     if (request := current()) and (scope := _sessions(request).scopes.pop(transaction, None)):
-        # An autobegun transaction normally ends by being closed. That counts as a rollback only if it wrote, which
-        # PooledConnection.rollback determines.
+        # The transaction has ended without a commit. After an explicit begin(), that counts as a rollback. A
+        # transaction that SQLAlchemy began automatically usually ends this way, when its session is closed, so it
+        # counts only if it wrote. PooledConnection.rollback handles that case.
         scope.rolled_back |= transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
         scope.close()
 
 
 def _refuse_older(request: Request, session: Session) -> _Sessions:
-    # A session that began before the run is not using the branch's connection. Ending its transaction automatically
-    # would silently discard a SET LOCAL or a snapshot, so fail instead.
+    """Return the request's sessions, or fail the run if this session's transaction began before the run."""
+    # Such a transaction is not on the branch's connection. The library could end it automatically, but that would
+    # silently discard its SET LOCAL values and its snapshot.
     sessions = _sessions(request)
     if session not in sessions.begun:
         raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")
@@ -160,6 +175,7 @@ def _refuse_older(request: Request, session: Session) -> _Sessions:
 
 @event.listens_for(Session, "before_flush")
 def _note_writes(session: Session, *flush: object) -> None:
+    """Remember the objects that a flush writes, in case the run is rolled back."""
     if request := current():
         written = _refuse_older(request, session).written
         written.update(dict.fromkeys(map(inspect, session.new), True))
@@ -170,6 +186,7 @@ def _note_writes(session: Session, *flush: object) -> None:
 
 @event.listens_for(Session, "after_begin")
 def _note_connection(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    """Link a connection proxy to the session that has just started to use it."""
     if request := current():
         scope = _refuse_older(request, session).scopes.get(transaction)
         pooled: object = connection.connection
@@ -177,8 +194,12 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
         if not database or not isinstance(pooled, PooledConnection) or transaction.nested:
             return
 
+        # If the session checked the connection out itself, a rollback of the connection also affects the session.
         if session.bind is not connection:
             pooled.session_scope = scope
+
+        # SQLAlchemy commits the connection just before it calls the session's after_commit listeners, so that is the
+        # moment to postpone them.
         if database.delay_commit_listeners is not False:
             on_loop, declared = not database.blocks, bool(database.delay_commit_listeners)
             pooled.after_commit = lambda: _sessions(request).begun[session].intercept(on_loop, declared)
@@ -200,6 +221,7 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
 @event.listens_for(Engine, "do_executemany")
 @event.listens_for(Engine, "do_execute_no_params")
 def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
+    """Fail the run if a statement is not on one of the library's cursors, and would commit outside the branch."""
     request = current()
     if not request or isinstance(cursor, Cursor):
         return

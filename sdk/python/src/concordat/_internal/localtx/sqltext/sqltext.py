@@ -6,6 +6,8 @@ cannot prepare), and some undone later (SET LOCAL). This module recognizes them 
 
 The result is only a hint: ``SELECT debit(1)`` looks like a read, but writes. The library may use the classification to
 be more cautious, but never to conclude that a statement is safe to undo.
+
+The findings are recorded as *traits*, such as "write" or "session", which ``branch.statement`` defines.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from ...branch.dialect import Dialect
 from ...branch.statement import UNKNOWN, Statement
 from .token import Token, split, tokenize
 
-# These patterns match the outline of one statement: its keywords and symbols, each followed by a space.
+# These patterns match the *outline* of one statement: its lowercased words and symbols, each followed by a space, with
+# "?" for anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t ".
 _SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?\S+ $")
 _CONTROL = re.compile(r"(begin(?! not atomic)|start transaction|commit|rollback) ")
 _POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|discard) all) ")
@@ -39,6 +42,7 @@ _SETTING_PHRASES = {
     "xml option": "xmloption",
     "session authorization": "session_authorization",
 }
+# The settings that SET SESSION CHARACTERISTICS can change.
 _CHARACTERISTICS = ("default_transaction_isolation", "default_transaction_read_only", "default_transaction_deferrable")
 _LONGEST_CACHED_TEXT = 10_000
 
@@ -55,8 +59,11 @@ PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
 
 
 def analyze(sql: str, dialect: Dialect, parameters: object = None) -> Statement:
+    """Classify a SQL string. Results are cached by text, so the returned object must not be modified."""
     postgres = dialect.has_postgres_syntax
     statement = _cached(sql, postgres) if len(sql) <= _LONGEST_CACHED_TEXT else _analyze(sql, postgres)
+
+    # In set_config(%s, %s, true), the setting's name is a parameter. Scan again with the values filled in.
     if parameters and UNKNOWN in statement.local + statement.session:
         return _analyze(sql, postgres, parameters)
     return statement
@@ -86,7 +93,8 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
         else:
             _read_mysql(result, tokens, outline)
 
-    # The library can retain a lock only between two SQL strings, not if one string both acquires and releases it.
+    # To keep an advisory lock until the global commit, the library acquires it a second time before the application
+    # unlocks it. If one string does both, there is no chance to do so, and the "session-lock" trait rejects it.
     if {"advisory-lock", "advisory-unlock"} <= result.traits:
         result.traits.add("session-lock")
     result.is_plain_read &= not result.traits
@@ -101,9 +109,12 @@ def _looks_like_read(outline: str) -> bool:
 
 
 def _only_queries(tokens: list[Token], outline: str) -> bool:
+    """Return whether a statement is a query that creates no table, and calls only functions in PLAIN_WORDS."""
     if not _QUERY.match(outline) or " into " in outline:
         return False
 
+    # Look at each function's name and the tokens before it. count() and pg_catalog.count() are built in, but
+    # app.count() could do anything.
     for _, first_argument in _calls(tokens):
         *before, name = [token.keyword for token in tokens[max(0, first_argument - 5) : first_argument - 1]]
         is_unqualified = before[-1:] != ["."]
@@ -123,6 +134,7 @@ def _calls(tokens: list[Token]) -> list[tuple[str, int]]:
 
 
 def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
+    """Add the traits of one MariaDB or MySQL statement to ``result``."""
     if outline.startswith("xa "):
         result.traits.add("control")
     if outline.startswith("lock ") or any(name == "get_lock" for name, _ in _calls(tokens)):
@@ -130,6 +142,7 @@ def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
     if outline.startswith("set ") and "lock_wait_timeout " in outline:
         result.traits.add("own-wait")
 
+    # MariaDB's SET STATEMENT ... FOR runs another statement. ":=" and "INTO @" assign user variables.
     only_sets = outline.startswith(("set ", "use ")) and not outline.startswith("set statement ")
     if only_sets or " := " in outline or " into @ " in outline:
         result.traits.add("session")
@@ -138,12 +151,14 @@ def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
 
 
 def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None:
+    """Add the traits and the changed settings of one PostgreSQL statement to ``result``."""
     if _POSTGRES_CONTROL.match(outline):
         result.traits.add("control")
     elif not _read_command(result, tokens) and not _looks_like_read(outline):
         result.traits.add("write")
     _read_calls(result, tokens)
 
+    # The body of a DO block is a string literal. Scan it too, at every position where a command can start.
     if outline.startswith("do "):
         for literal in (token for token in tokens if token.kind == "literal"):
             body = list(tokenize(literal.text, postgres=True))
@@ -162,6 +177,8 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
     if verb not in ("set", "reset") or len(tokens) < 2 or tokens[1].keyword in ("constraints", "transaction"):
         return False
 
+    # Remove the optional LOCAL or SESSION before the name. That word is not a scope in SET SESSION AUTHORIZATION, or in
+    # a dotted name such as local.tenant. The two empty strings make it safe to look ahead.
     words = [token.text.lower() for token in tokens[1:]] + ["", ""]
     has_scope = words[0] in ("local", "session") and words[1] not in ("authorization", ".")
     scope = words.pop(0) if has_scope else "session"
@@ -171,6 +188,7 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
             _note_setting(result, name, scope == "local")
         return True
 
+    # A dotted name, such as app.tenant, consists of several tokens.
     length = 1
     while words[length : length + 1] == ["."]:
         length += 2
@@ -182,6 +200,7 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
 
 
 def _read_calls(result: Statement, tokens: list[Token]) -> None:
+    """Record calls to the PostgreSQL functions that notify, take advisory locks or change settings."""
     for name, start in _calls(tokens):
         if name == "pg_notify":
             result.traits.add("notify")
@@ -197,6 +216,7 @@ def _read_calls(result: Statement, tokens: list[Token]) -> None:
 
 
 def _read_set_config(result: Statement, arguments: list[list[Token]]) -> None:
+    """Record a call to set_config(name, value, is_local). If its scope is not a constant, assume both scopes."""
     name, is_local = _constant(arguments[0]), _constant(arguments[-1])
     if is_local in ("true", "t", "on", "yes", "y", "1"):
         _note_setting(result, name, local=True)
@@ -254,6 +274,7 @@ def _bind(token: Token, sql: str, parameters: Any) -> Token:
     elif token.text.startswith("%("):
         key = token.text[2:-2]
     else:
+        # The index of a positional %s is the number of placeholders before it.
         key = sql[: token.position].replace("%%", "").count("%")
 
     try:

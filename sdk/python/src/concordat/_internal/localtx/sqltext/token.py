@@ -56,6 +56,7 @@ def tokenize(sql: str, postgres: bool) -> Iterator[Token]:
         if kind == "comment":
             position = _end_of_comment(sql, start)
         elif kind == "dollar":
+            # A dollar-quoted string, such as $tag$...$tag$, runs until its opening delimiter appears again.
             body = sql[position:].partition(text)[0]
             position += len(body) + len(text)
             yield Token("literal", body, start)
