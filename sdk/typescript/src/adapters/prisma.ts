@@ -19,7 +19,7 @@ interface DataLoader {
   request(operation: unknown): Promise<unknown>;
 }
 
-interface PrivateParts {
+interface PrismaInternals {
   _clientVersion?: string;
   _engineConfig?: { adapter?: { externalPool?: Pool | null } };
   _requestHandler?: { dataloader?: DataLoader };
@@ -35,7 +35,7 @@ interface PrivateParts {
  * @throws {TypeError} if the version is not Prisma 7, or if the adapter was not created with a `pg` pool
  */
 export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, options: PoolOptions = {}): Prisma {
-  const { _clientVersion: version, _engineConfig: config, _requestHandler: handler } = prisma as PrivateParts;
+  const { _clientVersion: version, _engineConfig: config, _requestHandler: handler } = prisma as PrismaInternals;
   const original = handler?.dataloader;
   checkVersion("@prisma/client", version);
   if (!version || !handler || !original?.options) throw unsupportedVersion("@prisma/client", version);

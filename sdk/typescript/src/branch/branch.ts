@@ -103,7 +103,7 @@ export class Branch implements BranchState {
   #isolationIsLocal = false;
   /** The library's statements that are queued to be sent before the next query. */
   #deferred: string[] = [];
-  /** Rejects the query in progress. `sever` needs this, because a driver may never settle it after a close. */
+  /** Rejects the query in progress. `disconnect` needs this, because a driver may never settle it after a close. */
   #rejectQuery?: (error: unknown) => void;
   /** Whether work passed to `interruptible` is running. */
   #inStatement = false;
@@ -171,7 +171,7 @@ export class Branch implements BranchState {
     const acquired = this.pool.acquire();
     try {
       this.connection = await within(timeout, signal, (signal) => race(acquired, signal));
-      this.connection.on("error", this.sever);
+      this.connection.on("error", this.disconnect);
     } catch (error) {
       // Pools cannot cancel a checkout, so release the connection if it arrives later.
       acquired.then((connection) => this.pool.release(connection, false)).catch(() => {});
@@ -200,7 +200,7 @@ export class Branch implements BranchState {
     this.dirtySession = false;
     this.#deferred = [];
 
-    if (!discard) connection?.off("error", this.sever);
+    if (!discard) connection?.off("error", this.disconnect);
     if (connection) this.pool.release(connection, discard);
 
     this.onRelease?.();
@@ -208,7 +208,7 @@ export class Branch implements BranchState {
   }
 
   /** Closes the connection, which rolls back a running branch. */
-  readonly sever = (cause: unknown): void => {
+  readonly disconnect = (cause: unknown): void => {
     this.lost ??= new Error(`the branch was lost with its connection: ${messageOf(cause)}`, { cause });
     this.#rejectQuery?.(cause);
     this.release(true);
@@ -221,16 +221,16 @@ export class Branch implements BranchState {
     setTimeout(() => {
       // A different scope means that a held branch has moved on to the next call, which must not be interrupted.
       if (!this.#inStatement || this.scope !== scope) return;
-      this.sever(this.scope.signal.reason);
+      this.disconnect(this.scope.signal.reason);
 
       // The server may keep running the statement, and keep holding its locks.
       const kill = this.qualifier && this.dialect.kill?.(this.qualifier);
-      if (kill) void this.#sendAside(kill).catch(() => {});
+      if (kill) void this.#sendOnOtherConnection(kill).catch(() => {});
     }, 100).unref();
   }
 
   /** Sends a statement on another connection. */
-  async #sendAside(statement: string): Promise<void> {
+  async #sendOnOtherConnection(statement: string): Promise<void> {
     const { pool } = this;
     const connection = await pool.acquire();
     const sent = pool.query(connection, statement);
@@ -252,7 +252,7 @@ export class Branch implements BranchState {
 
   /** Runs `step`, and closes the connection if it takes longer than both `timeout` and STEP_TIMEOUT. */
   limit<T>(timeout: number, step: () => Promise<T>): Promise<T> {
-    const hang = () => this.sever(new Error("the database did not respond"));
+    const hang = () => this.disconnect(new Error("the database did not respond"));
     const timer = setTimeout(hang, Math.max(timeout, STEP_TIMEOUT));
     return step().finally(() => clearTimeout(timer));
   }

@@ -57,6 +57,6 @@ async function releaseCommitted(branch: Branch): Promise<void> {
   } catch (cause) {
     const message = `run ${branch.scope.run} committed in one phase, but its connection was closed because of a later error`;
     process.emitWarning(`${message}: ${messageOf(cause)}`, "ConcordatWarning");
-    branch.sever(cause);
+    branch.disconnect(cause);
   }
 }

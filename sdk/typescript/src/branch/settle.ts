@@ -21,7 +21,7 @@ export async function close(branch: Branch): Promise<void> {
       branch.rolledBack = true;
       await cleanUp(branch);
     } catch (cause) {
-      branch.sever(cause);
+      branch.disconnect(cause);
     }
 
     // The caller may base a later write on what a failed request read, for example after a 404. Those reads must
@@ -39,7 +39,7 @@ export async function cleanUp(branch: Branch): Promise<void> {
   } catch (cause) {
     // In MariaDB and MySQL, the cleanup fails if a function or trigger has left a session lock behind.
     if (isRefusedLock(cause)) branch.scope.failures.failSessionLock();
-    branch.sever(cause);
+    branch.disconnect(cause);
   }
 }
 

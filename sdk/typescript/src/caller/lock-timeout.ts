@@ -1,5 +1,5 @@
 /** How long transactions with the same name use short lock timeouts after a suspected deadlock, in milliseconds. */
-const MEMORY = 10_000;
+const SUSPICION_PERIOD = 10_000;
 
 const between = (least: number, most: number) => least + Math.random() * (most - least);
 
@@ -37,6 +37,6 @@ export class LockTimeouts {
 
   #remember(name: string): void {
     clearTimeout(this.#deadlocking.get(name));
-    this.#deadlocking.set(name, setTimeout(() => this.#deadlocking.delete(name), MEMORY).unref());
+    this.#deadlocking.set(name, setTimeout(() => this.#deadlocking.delete(name), SUSPICION_PERIOD).unref());
   }
 }

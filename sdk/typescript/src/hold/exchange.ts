@@ -84,7 +84,7 @@ export class Exchange<T> {
       if (!isMiss && !isBusy) return answer;
 
       // Read and discard the body, so that the connection can be reused.
-      await quote(response);
+      await readAndDiscard(response);
 
       if (isBusy) {
         if (sender.remaining < giveUpAt) {
@@ -210,7 +210,7 @@ export class Exchange<T> {
       return;
     }
 
-    const body = await quote(response);
+    const body = await readAndDiscard(response);
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
       // The run already has a branch in the database that `detail` names. Prefer the advice derived from this request's
@@ -260,7 +260,7 @@ function isOutage(response: CallResponse<unknown>): boolean {
 }
 
 /** Discards a response. Returns the beginning of its body, if that arrives within a second. */
-export async function quote(response: CallResponse<unknown>): Promise<string | undefined> {
+export async function readAndDiscard(response: CallResponse<unknown>): Promise<string | undefined> {
   const read = async (signal: AbortSignal) => race(Promise.resolve(response.text()), signal);
   const text = await within(1000, undefined, read).catch(() => "");
 

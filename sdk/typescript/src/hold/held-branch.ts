@@ -102,7 +102,7 @@ export class HeldBranch {
       await branch.step(`ROLLBACK TO ${branch.callSavepoint}`);
       await branch.protocol.endCall?.();
     } catch (cause) {
-      branch.sever(cause);
+      branch.disconnect(cause);
     }
   }
 

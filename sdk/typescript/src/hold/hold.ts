@@ -61,9 +61,9 @@ export class Hold<Callback> {
 
   readonly #steps: Step<Callback>[] = [];
   /** Lets only one request at a time use the hold. */
-  readonly #turn = new Mutex();
+  readonly #mutex = new Mutex();
   readonly #deadline: number;
-  /** The request that is using the hold, and the function that releases its lock on `#turn`. */
+  /** The request that is using the hold, and the function that releases its lock on `#mutex`. */
   #current?: { work: HeldWork; unlock(): void };
   /** Unregisters the hold, and resolves `finished`. */
   #finish = () => {};
@@ -77,7 +77,7 @@ export class Hold<Callback> {
     holder.holds.add(this);
 
     // There is no need to interrupt a running call: it has the same deadline, and reports the timeout itself.
-    const timer = setTimeout(() => this.#turn.run(() => this.#rollBack()), timeout).unref();
+    const timer = setTimeout(() => this.#mutex.run(() => this.#rollBack()), timeout).unref();
     this.finished = new Promise((resolve) => {
       this.#finish = () => {
         clearTimeout(timer);
@@ -98,7 +98,7 @@ export class Hold<Callback> {
 
   /** Waits for exclusive use of the hold. Unless this rejects, call `leave` or `handOver` afterwards. */
   async enter(work: HeldWork): Promise<void> {
-    this.#current = { work, unlock: await this.#turn.lock(work.turns.signal) };
+    this.#current = { work, unlock: await this.#mutex.lock(work.turns.signal) };
   }
 
   /** Rolls back every step after the ticket's step. The sender never saw their responses, so they must not commit. */
@@ -158,7 +158,7 @@ export class Hold<Callback> {
     // reports a lost connection. Roll back the rest of the hold then, instead of waiting for its timeout.
     branch.onRelease = () => {
       pool.slots.free(this);
-      if (branch.lost) void this.#turn.run(async () => this.#isBroken && (await this.#rollBack()));
+      if (branch.lost) void this.#mutex.run(async () => this.#isBroken && (await this.#rollBack()));
     };
     return held;
   }
@@ -218,7 +218,7 @@ export class Hold<Callback> {
     const interrupted = this.#current?.work;
     interrupted?.cancel(interrupted.turns.failures.failConflict("lost-hold"));
 
-    return this.#turn.run(async () => {
+    return this.#mutex.run(async () => {
       // During the rollback, each branch records those databases in its `scope`, and each downstream hold records them
       // in the `sender` that called it. Collect these objects first, because the rollback empties both lists.
       const reporters = [

@@ -9,14 +9,14 @@ import { within } from "../support/time.js";
 import { messageOf } from "../wire/errors.js";
 import { DONE } from "../wire/ticket.js";
 import type { OutgoingCall } from "./call.js";
-import { Exchange, quote, type Target } from "./exchange.js";
+import { Exchange, readAndDiscard, type Target } from "./exchange.js";
 import type { Sender } from "./sender.js";
 
 /**
  * Headers that apply only to the original call, and are left out of the request that ends its hold. For example,
  * reusing an idempotency key would make a gateway replay the call's response.
  */
-const OF_ONE_REQUEST = /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency-key)$/;
+const PER_CALL_HEADERS = /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency-key)$/;
 
 /** A hold that a call began in another service. The request that ends it reuses that call's URL and credentials. */
 export class RemoteHold {
@@ -28,7 +28,7 @@ export class RemoteHold {
     private readonly firstTicket: [name: string, ticket: string],
   ) {
     // OPTIONS runs no business logic, even if a proxy removes the transaction's header.
-    const kept = Object.entries(headers).filter(([name]) => !OF_ONE_REQUEST.test(name));
+    const kept = Object.entries(headers).filter(([name]) => !PER_CALL_HEADERS.test(name));
     this.#target = { method: "OPTIONS", url, headers: Object.fromEntries(kept), withBody: false };
   }
 
@@ -48,7 +48,7 @@ export class RemoteHold {
     });
     const { response, receipts } = answer;
     await exchange.checkFailure(answer);
-    const body = await quote(response);
+    const body = await readAndDiscard(response);
     if (sender.failures.failure) throw sender.failures.failure;
 
     // A response without a valid list of receipts did not come from the service's library. A 5xx status suggests an
@@ -91,7 +91,7 @@ export class RemoteHold {
     await within(needsReads ? Math.max(sender.remaining, 1) : 1000, undefined, async (signal) => {
       const exchange = new Exchange(sender, this.call, { ...this.#target, signal }, { tickets, end: "drop" });
       const { response, receipts } = await exchange.send();
-      await quote(response);
+      await readAndDiscard(response);
 
       // The value "none" (no receipts) confirms the rollback.
       if (receipts?.words[0] !== "none") throw new Error(exchange.describe(response));

@@ -100,8 +100,8 @@ export class Savepoints {
     } else if (!transaction.written) {
       // MariaDB and MySQL detect writes by comparing the session's row counters. Reading them costs a round trip, so
       // take a baseline only if `hasWritten` may be called for this transaction.
-      const mayBeAsked = !singleStatement || mode.readOnly || this.#started.size > 1;
-      if (mayBeAsked) transaction.counters ??= await branch.writeCounters();
+      const needsBaseline = !singleStatement || mode.readOnly || this.#started.size > 1;
+      if (needsBaseline) transaction.counters ??= await branch.writeCounters();
     }
 
     try {

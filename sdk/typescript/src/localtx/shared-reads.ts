@@ -40,18 +40,18 @@ export class SharedReads {
 
   /**
    * Called before each statement that needs a savepoint. Returns whether the previous read's savepoint is reused.
-   * `isAlone` means that the statement is outside a local transaction.
+   * `isAutocommit` means that the statement is outside a local transaction.
    */
-  async join(statement: Statement, isAlone: boolean): Promise<boolean> {
+  async join(statement: Statement, isAutocommit: boolean): Promise<boolean> {
     const { statements } = this;
-    const mayShare = isAlone && statement.isPlainRead;
+    const mayShare = isAutocommit && statement.isPlainRead;
     const reopen = this.#reopen;
     this.#reopen = undefined;
     this.#hasFailed = false;
 
     // Assume that any local transaction may write. That is where users are told to put a SELECT with side effects, so
     // its write must not be blamed on the plain reads that follow.
-    if (!isAlone) statements.noteMayHaveWritten();
+    if (!isAutocommit) statements.noteMayHaveWritten();
 
     // Reuse the savepoint if its RELEASE can still be cancelled and the branch has not written. If `writes` is
     // "unknown", ask the database, and queue the RELEASE again if there was a write.

@@ -31,7 +31,7 @@ export class Turns {
   /** A counter that increases whenever a statement or a call completes. The scheduler uses it to detect idleness. */
   progress = 0;
 
-  readonly #turn = new Mutex();
+  readonly #mutex = new Mutex();
   /** The application's database operations that are still in progress. */
   readonly #operations = new Set<Promise<unknown>>();
 
@@ -78,7 +78,7 @@ export class Turns {
    * application statements that bypass the transaction.
    */
   inTurn<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turn.run(() => withoutContext(work));
+    return this.#mutex.run(() => withoutContext(work));
   }
 
   /** Makes the end of the request wait for a database operation. */

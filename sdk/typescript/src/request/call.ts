@@ -115,8 +115,8 @@ class Call<T> {
       }
 
       // Roll back the holds that were not kept. If the run continues, it needs to learn what they have read.
-      const runGoesOn = !request.failure && !request.ended;
-      await Promise.all(this.#holds.map((hold) => hold.drop(request.sender, runGoesOn)));
+      const runContinues = !request.failure && !request.ended;
+      await Promise.all(this.#holds.map((hold) => hold.drop(request.sender, runContinues)));
       unlock?.();
       request.signal.removeEventListener("abort", interrupt);
       request.turns.calls--;
@@ -222,9 +222,9 @@ class Call<T> {
     // hold. It must also not replace the placeholder BUSY, which stands for an upstream service that is waiting for
     // this call, and whose hold the call therefore cannot have changed.
     const tickets = [...(receipts?.tickets ?? [])];
-    const ticketsFit = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
+    const ticketsAreValid = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);
-    if (!listed || !ticketsFit) {
+    if (!listed || !ticketsAreValid) {
       throw this.request.failures.fail(
         "missing-receipt",
         "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +

@@ -459,12 +459,12 @@ export class Request {
 
   /** Runs an operation on all of the request's branches, with exclusive use of their connections. */
   #each(step: (branch: LocalBranch) => Promise<void>, timeout = 0): Promise<void> {
-    return this.turns.inTurn(() => stepAll([...this.branches.values()], step, timeout));
+    return this.turns.inTurn(() => runOnAll([...this.branches.values()], step, timeout));
   }
 
   /** Like `#each`, for the branches that the request has borrowed from its hold. */
   #eachHeld(step: (branch: HeldBranch) => Promise<void>): Promise<void> {
-    return this.turns.inTurn(() => stepAll(this.#heldWork.branches, step, 0));
+    return this.turns.inTurn(() => runOnAll(this.#heldWork.branches, step, 0));
   }
 
   /** Runs a service's callbacks in the background, once the watched branch has been settled. */
@@ -478,7 +478,7 @@ export class Request {
  * Runs `step` on all branches concurrently, waits for all of them, and then throws the first error. Cancellation does
  * not interrupt the steps, but a connection that hangs is closed.
  */
-async function stepAll<T extends { branch: Branch }>(all: T[], step: (one: T) => Promise<void>, timeout: number) {
+async function runOnAll<T extends { branch: Branch }>(all: T[], step: (one: T) => Promise<void>, timeout: number) {
   const steps = all.map((one) => one.branch.limit(timeout, () => step(one)));
   for (const result of await Promise.allSettled(steps)) if (result.status === "rejected") throw result.reason;
 }

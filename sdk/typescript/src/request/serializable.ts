@@ -32,8 +32,8 @@ export function checkConfirmation(sender: Sender, { response, receipts }: Answer
   // sends those with an error status, so that combination means that a gateway changed the status. The library discards
   // the work of a failed call, so the service's confirmation no longer counts.
   const hasWrites = receipts && (receipts.words[0] !== "none" || (receipts.tickets.size > 0 && !receipts.readOnly));
-  const ignoresWork = response.status >= 400 && hasWrites;
-  if (receipts?.serializable && !ignoresWork) return;
+  const workIsDiscarded = response.status >= 400 && hasWrites;
+  if (receipts?.serializable && !workIsDiscarded) return;
 
   const advice = adviceAfter(sender, receipts !== undefined);
   forbidSuccessAfter(

@@ -115,7 +115,7 @@ export class Service {
     if ("refusal" in verified) return answered(refusal(verified.refusal));
 
     // Check this before the route's options: OPTIONS must be able to end a hold that began on a POST-only route.
-    const withoutHandler = this.#answerItself(verified);
+    const withoutHandler = this.#replyWithoutHandler(verified);
     if (withoutHandler) return withoutHandler.then(answered);
 
     if (!route.incoming) return takesNoPart(head);
@@ -135,7 +135,7 @@ export class Service {
     // Tickets have the form NAME@HOLDER.STEP. This quick test spares other requests a second signature check.
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
     const verified = hasTickets && this.#verify(head, this.#routeOf(head));
-    return verified && "call" in verified && verified.ticket ? this.#answerItself(verified) : undefined;
+    return verified && "call" in verified && verified.ticket ? this.#replyWithoutHandler(verified) : undefined;
   }
 
   #routeOf(head: RequestHead): Route {
@@ -173,7 +173,7 @@ export class Service {
   }
 
   /** Replies without running a handler if the request ends a hold, or if its hold is in another replica. */
-  #answerItself(verified: Verified): Promise<Reply> | undefined {
+  #replyWithoutHandler(verified: Verified): Promise<Reply> | undefined {
     const { call, ticket, parameters } = verified;
     const holder = holderOf(ticket);
 

@@ -38,7 +38,7 @@ export class Failures {
   /** The first reason passed to `forbidSuccess`. */
   veto?: string;
   /** The failure that `failNestedFunction` recorded, if any. */
-  #ofNestedFunction?: ConcordatError;
+  #nestedFunctionFailure?: ConcordatError;
 
   /** `id` is the transaction id. `holdMode` says whether the request uses holds, which affects the advice in errors. */
   constructor(
@@ -70,7 +70,7 @@ export class Failures {
   /** Marks the run as rollback-only, because the outer function might catch the error and return normally. */
   failNestedFunction(cause: unknown): void {
     if (this.failure) return;
-    this.#ofNestedFunction = this.fail("rollback-only", "a nested transaction function failed", { cause });
+    this.#nestedFunctionFailure = this.fail("rollback-only", "a nested transaction function failed", { cause });
   }
 
   /**
@@ -78,7 +78,7 @@ export class Failures {
    * function threw, the application's own error is kept.
    */
   overriding(error: unknown): ConcordatError<FailureKind> | undefined {
-    const isOwnError = this.failure === this.#ofNestedFunction && error !== this.failure;
+    const isOwnError = this.failure === this.#nestedFunctionFailure && error !== this.failure;
     return isOwnError ? undefined : this.failure;
   }
 

@@ -78,23 +78,23 @@ class WaitQueue:
         # The members in order of arrival, each with the limit that it passed to ``join``.
         self._members: dict[Future[None], int] = {}
 
-    def join(self, places: int = 1) -> Future[None]:
-        """Join the queue. The returned future completes once fewer than ``places`` members are ahead of it."""
-        turn: Future[None] = Future()
+    def join(self, slots: int = 1) -> Future[None]:
+        """Join the queue. The returned future completes once fewer than ``slots`` members are ahead of it."""
+        entry: Future[None] = Future()
         with self._mutex:
-            self._members[turn] = places
+            self._members[entry] = slots
             self._admit()
-        return turn
+        return entry
 
-    def leave(self, turn: Future[None]) -> None:
+    def leave(self, entry: Future[None]) -> None:
         with self._mutex:
-            self._members.pop(turn, None)
+            self._members.pop(entry, None)
             self._admit()
 
     def _admit(self) -> None:
-        for ahead, (turn, places) in enumerate(self._members.items()):
-            if ahead < places and not turn.done():
-                turn.set_result(None)
+        for ahead, (entry, slots) in enumerate(self._members.items()):
+            if ahead < slots and not entry.done():
+                entry.set_result(None)
 
 
 class Threads:
@@ -236,7 +236,10 @@ class Backoff:
     """
 
     def __init__(self, runtime: Runtime, deadline: float, longest: float = MAX_PAUSE, factor: float = 1.25) -> None:
-        self._runtime, self._deadline, self._longest, self._next = runtime, deadline, longest, 0.01
+        self._runtime = runtime
+        self._deadline = deadline
+        self._longest = longest
+        self._next = 0.01
         self._factor = factor
 
     async def pause(self) -> bool:

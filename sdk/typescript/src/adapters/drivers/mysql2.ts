@@ -1,7 +1,6 @@
-// Connects the mysql2 driver to the library. During a transaction, a wrapped pool hands out proxies (`standIn` in the
-// code) that all share one real connection. A proxy passes each statement to a Session, which turns the application's
-// BEGIN and COMMIT into savepoints. This file translates between the Session's promises and mysql2's callbacks and
-// events.
+// Connects the mysql2 driver to the library. During a transaction, a wrapped pool hands out proxies that all share one
+// real connection. A proxy passes each statement to a Session, which turns the application's BEGIN and COMMIT into
+// savepoints. This file translates between the Session's promises and mysql2's callbacks and events.
 //
 // Import only types from mysql2, so that applications without that driver can still load and bundle this file.
 
@@ -188,8 +187,8 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
 
   Object.assign(pool, {
     getConnection(callback: Callback) {
-      const standIn = joined.acquire();
-      if (standIn) callBack(standIn, callback, (connection) => [connection]);
+      const proxy = joined.acquire();
+      if (proxy) callBack(proxy, callback, (connection) => [connection]);
       else getConnection(callback);
     },
     releaseConnection(connection: mysql.PoolConnection) {

@@ -1,6 +1,6 @@
-// Connects the pg driver to the library. During a transaction, a wrapped pool hands out proxy clients (`standIn` in the
-// code) that all share one real connection. A proxy passes each statement to a Session, which turns the application's
-// BEGIN and COMMIT into savepoints. This file handles the various ways of calling `query` and `connect`.
+// Connects the pg driver to the library. During a transaction, a wrapped pool hands out proxy clients that all share
+// one real connection. A proxy passes each statement to a Session, which turns the application's BEGIN and COMMIT into
+// savepoints. This file handles the various ways of calling `query` and `connect`.
 //
 // Import only types from pg, so that applications without that driver can still load and bundle this file.
 
@@ -127,10 +127,10 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   Object.assign(pool, {
     connect(callback?: Callback) {
       // Outside a transaction, `acquire` returns undefined, and the pool's own method is used.
-      const standIn = joined.acquire();
-      if (!standIn || !callback) return standIn ?? connect(callback);
+      const proxy = joined.acquire();
+      if (!proxy || !callback) return proxy ?? connect(callback);
 
-      standIn.then(
+      proxy.then(
         (client) => process.nextTick(callback, undefined, client, client.release),
         (error) => process.nextTick(callback, error, undefined, () => {}),
       );

@@ -2,8 +2,7 @@
 //
 // All of a request's work in one database must run in one database transaction, its branch, and therefore on one
 // connection. The request's first checkout takes that connection from the real pool. Every checkout, including the
-// first, returns a proxy for it (`standIn` in the code). Outside a transaction, the application gets ordinary
-// connections.
+// first, returns a proxy for it. Outside a transaction, the application gets ordinary connections.
 
 import { EventEmitter } from "node:events";
 import type { Branch } from "../../branch/branch.js";
@@ -81,7 +80,7 @@ export function join<Connection extends EventEmitter>(
   const listeners = pool.events && watchCheckouts(pool.events);
   const checkedOut = new WeakSet<Branch>();
 
-  const createStandIn = (request: Request, local: LocalBranch): Connection => {
+  const createProxy = (request: Request, local: LocalBranch): Connection => {
     const { branch } = local;
     request.turns.check();
     if (!branch.connection) throw branch.lost;
@@ -100,17 +99,17 @@ export function join<Connection extends EventEmitter>(
 
     const connection = branch.connection as Connection;
     const session = new Session(local, (session) => checkSender(request, session));
-    const standIn = Object.assign(Object.create(connection), driver.methods(session, connection));
-    Reflect.apply(EventEmitter, standIn, []); // give the proxy its own listeners, separate from the connection's
-    sessions.set(standIn, session);
-    return standIn;
+    const proxy = Object.assign(Object.create(connection), driver.methods(session, connection));
+    Reflect.apply(EventEmitter, proxy, []); // give the proxy its own listeners, separate from the connection's
+    sessions.set(proxy, session);
+    return proxy;
   };
 
   return {
     acquire() {
       // The context is a Request during a transaction, "outside" for outside work, and otherwise undefined.
       const store = context();
-      if (typeof store === "object") return store.branch(source).then((local) => createStandIn(store, local));
+      if (typeof store === "object") return store.branch(source).then((local) => createProxy(store, local));
       if (store === "outside" || !strict) return undefined;
 
       const message = `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE}`;

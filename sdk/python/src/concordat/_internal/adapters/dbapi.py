@@ -98,7 +98,7 @@ class Connection:
         # With asyncpg, SQLAlchemy sends BEGIN only with its first statement. Until then, an application that uses the
         # driver directly expects autocommit, so the operation must not become part of a local transaction.
         is_unused = not (self._transaction and self._transaction.last_statement)
-        with self.statement(statement, alone=is_unused and "asyncpg" in type(self._driver).__name__):
+        with self.statement(statement, autocommit=is_unused and "asyncpg" in type(self._driver).__name__):
             pass
 
     def lend_driver(self) -> None:
@@ -172,7 +172,8 @@ class Connection:
         self.rollback()
 
     def _new_transaction(self, scope: Scope | None) -> LocalTransaction:
-        isolation, self._next_isolation = self._next_isolation or parse_level(self.isolation_level), None
+        isolation = self._next_isolation or parse_level(self.isolation_level)
+        self._next_isolation = None
         return LocalTransaction(self._checkout, scope, isolation, self.read_only)
 
     def _end(self, commit: bool) -> None:
@@ -184,7 +185,7 @@ class Connection:
     def _commits_each_statement(self) -> bool:
         return self.autocommit and not self._transaction
 
-    def statement(self, statement: Statement, alone: bool = False) -> AbstractContextManager[None]:
+    def statement(self, statement: Statement, autocommit: bool = False) -> AbstractContextManager[None]:
         """Return a context manager in which the driver may run a statement. Raise if it is not allowed.
 
         With ``autocommit``, the statement commits on its own, whatever the connection's mode.
@@ -199,7 +200,7 @@ class Connection:
             if trait in statement.traits:
                 raise request.state.forbid(refusal)
 
-        transaction = self._new_transaction(None) if alone or self._commits_each_statement else self.begin()
+        transaction = self._new_transaction(None) if autocommit or self._commits_each_statement else self.begin()
         if transaction.scope:
             transaction.scope.enter()
         return self._scheduler.statement(transaction, statement)

@@ -67,8 +67,8 @@ class Branch(ABC):
     ``lock`` guards the connection. Local transactions must hold it when they call the methods in their section below.
     The other public methods acquire it themselves.
 
-    Some methods take ``last_turn``, a context manager that ends the request's local transactions and then holds the
-    lock.
+    Some methods take ``ending_transactions``, a context manager that ends the request's local transactions and then
+    holds the lock.
     """
 
     lease: Lease
@@ -146,8 +146,8 @@ class Branch(ABC):
 
     # Life cycle.
 
-    def connect(self, lease: Callable[[float], Lease], holds_nothing: bool) -> None:
-        """Acquire a connection if the branch has none. ``holds_nothing`` means that the run holds no locks yet."""
+    def connect(self, lease: Callable[[float], Lease], holds_no_locks: bool) -> None:
+        """Acquire a connection if the branch has none. ``holds_no_locks`` means that the run holds no locks yet."""
         state = self.state
         with self.lock:
             state.check()
@@ -158,13 +158,13 @@ class Branch(ABC):
 
             # A run that holds locks could deadlock here, if all the pool's connections are waiting for those locks. It
             # therefore waits only briefly, and then fails with a conflict, which can be retried.
-            wait = state.remaining() if holds_nothing else state.connection_timeout
+            wait = state.remaining() if holds_no_locks else state.connection_timeout
             try:
                 with Bound(OUTSIDE):
                     self.lease = lease(max(0.001, min(wait, state.remaining())))
             except PoolTimeoutError as error:
                 state.check()
-                if holds_nothing:
+                if holds_no_locks:
                     state.unavailable = True
                     raise error.__cause__ or error from None
                 message = f"the pool had no free connection for {wait:.1f} s"
@@ -174,13 +174,13 @@ class Branch(ABC):
                 raise
 
             self.connected = True
-            with self.fragile():
+            with self.breaking_on_error():
                 self._take_connection()
 
-    def request_has_written(self, last_turn: AbstractContextManager[None]) -> bool:
+    def request_has_written(self, ending_transactions: AbstractContextManager[None]) -> bool:
         """End the request's local transactions, and return whether the request may have written to this database."""
         try:
-            with last_turn, self.fragile():
+            with ending_transactions, self.breaking_on_error():
                 is_in_use = self.is_open and (self._in_call or not self.held)
                 return self._looked_like_write or (is_in_use and self._call_has_written())
         except Exception:
@@ -267,7 +267,10 @@ class Branch(ABC):
         successor = copy.copy(self)
         self.connected = self.is_open = False
 
-        successor.state, successor.step, successor.held, successor._deferred = state, step, True, []
+        successor.state = state
+        successor.step = step
+        successor.held = True
+        successor._deferred = []
         successor._in_call = successor._looked_like_write = successor._limits_own_waits = False
         successor.rolled_back_locking_read = False
         state.has_begun_branch = True
@@ -282,7 +285,7 @@ class Branch(ABC):
             )
 
         self._enter_call()
-        if not self._try(*self._call_savepoint()):
+        if not self._send_if_open(*self._call_savepoint()):
             raise self._lost()
 
     def _call_savepoint(self) -> list[str]:
@@ -295,17 +298,17 @@ class Branch(ABC):
             self._steps.append(self.step)
             self._in_call = True
 
-    def end_call(self, last_turn: AbstractContextManager[None], succeeded: bool) -> bool:
+    def end_call(self, ending_transactions: AbstractContextManager[None], succeeded: bool) -> bool:
         """Make the branch ready for the next call, or record a failure. Return whether this call left any writes."""
         try:
-            with last_turn:
+            with ending_transactions:
                 # A branch whose outcome will be polled must exist, even if the handler sent no statement.
                 if succeeded and self.connected and self.watched and not self.is_open:
                     self.begin(None)
                 if not (self.is_open and self._in_call):
                     return False
 
-                with self.fragile():
+                with self.breaking_on_error():
                     if not succeeded:  # keep the snapshot, because the caller may rely on what the failed call read
                         self.defer(f"ROLLBACK TO SAVEPOINT concordat_call_{self._steps[-1]}")
                     wrote = succeeded and (self._looked_like_write or self._call_has_written())
@@ -325,13 +328,13 @@ class Branch(ABC):
         with self.lock:
             savepoint = f"SAVEPOINT concordat_call_{min(later for later in self._steps if later >= step)}"
             self._steps = [later for later in self._steps if later < step]
-            return self._try(f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}")
+            return self._send_if_open(f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}")
 
     def ping(self) -> bool:
         with self.lock:
-            return self._try("SELECT 1")
+            return self._send_if_open("SELECT 1")
 
-    def _try(self, *statements: str) -> bool:
+    def _send_if_open(self, *statements: str) -> bool:
         """Send any deferred statements, followed by ``statements``. Return whether the branch is still open."""
         if self.connected:
             with suppress(Exception):
@@ -440,7 +443,7 @@ class Branch(ABC):
     def flush(self) -> None:
         statements, self._deferred = self._deferred, []
         if statements:
-            with self.fragile():
+            with self.breaking_on_error():
                 self._batch(*statements)
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
@@ -448,7 +451,7 @@ class Branch(ABC):
         return self._send(sql)
 
     @contextmanager
-    def fragile(self) -> Iterator[None]:
+    def breaking_on_error(self) -> Iterator[None]:
         """Mark the connection as broken if the enclosed block raises."""
         try:
             yield
@@ -513,7 +516,7 @@ class Branch(ABC):
 
     def prevents_lost_updates(self) -> bool:
         """Return whether the branch's isolation level guarantees that no update is lost."""
-        with self.fragile():
+        with self.breaking_on_error():
             return self.dialect.prevents_lost_updates(self.level(), self.query)
 
     def write_counters(self) -> object:
@@ -644,8 +647,8 @@ class Branch(ABC):
         # If the level prevents lost updates in this database, the routine returns its participant names, joined by "+".
         argument = f"'{level.lower()}'" if level else "NULL"
         try:
-            with self.fragile():
-                participants = self.query(self._question("protected_reads", argument))[0][0]
+            with self.breaking_on_error():
+                participants = self.query(self._routine_query("protected_reads", argument))[0][0]
         except Exception as error:
             raise state.forbid(f"the isolation level of the request's reads is unknown: {error}") from error
         state.protected_reads.update(filter(None, participants.split("+")))
@@ -659,9 +662,9 @@ class Branch(ABC):
         )
 
     def _outcome_query(self) -> str:
-        return self._question("branch_outcome", f"'{self.name}', {self.watched_until}")
+        return self._routine_query("branch_outcome", f"'{self.name}', {self.watched_until}")
 
-    def _question(self, routine: str, argument: str) -> str:
+    def _routine_query(self, routine: str, argument: str) -> str:
         """Return the SQL that calls one of Concordat's stored routines and fetches its result."""
         return f"SELECT concordat.{routine}({argument})"
 
@@ -698,7 +701,7 @@ class Branch(ABC):
     def _abort(self) -> None:
         self.is_open = False
         self._deferred.clear()
-        with self.fragile():
+        with self.breaking_on_error():
             self._roll_back()
 
     @contextmanager

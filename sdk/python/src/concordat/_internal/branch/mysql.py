@@ -101,7 +101,7 @@ class MySQLBranch(Branch):
         """Do nothing. Keeping the savepoint is cheaper than a round trip, and reusing its name replaces it."""
 
     def is_read_only_by_default(self) -> bool:
-        with self.fragile():
+        with self.breaking_on_error():
             return bool(self.query(_READ_ONLY_DEFAULT)[0][0])
 
     def write_counters(self) -> object:
@@ -129,7 +129,7 @@ class MySQLBranch(Branch):
         """
         return self._call(f"end_branch({str(self.lease.borrowed).lower()})")
 
-    def _question(self, routine: str, argument: str) -> str:
+    def _routine_query(self, routine: str, argument: str) -> str:
         return self._call(f"{routine}({argument})")
 
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
@@ -163,7 +163,7 @@ class MySQLBranch(Branch):
         return self._participant or self.database.reported_participant
 
     def _start(self, isolation: Isolation | None) -> None:
-        with self.fragile():
+        with self.breaking_on_error():
             if isolation:
                 self.query(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
             self.query(f"XA START {self._xid}")
@@ -172,7 +172,7 @@ class MySQLBranch(Branch):
         if self.step is not None or self.state.header.serializable:
             # A branch that stays open between calls, or is serializable, must keep its read locks and snapshot. Without
             # hold_branch, rolling back the application's first local transaction would release both.
-            with self.fragile():
+            with self.breaking_on_error():
                 self.query(self._call("hold_branch()"))
 
     def send_prepare(self) -> None:
@@ -216,7 +216,7 @@ class MySQLBranch(Branch):
             self.query(f"XA COMMIT {self._xid} ONE PHASE")
 
         try:
-            with self.fragile():
+            with self.breaking_on_error():
                 self.query(self._end_branch)
         except Exception as error:
             message = (

@@ -49,8 +49,8 @@ class _Postgres(Dialect):
     )
 
     def session_level(self, lease: Lease, query: Query) -> Isolation | None:
-        of_driver = parse_level(lease.setting("isolation_level"))
-        return of_driver or parse_level(query("SHOW default_transaction_isolation")[0][0])
+        driver_level = parse_level(lease.setting("isolation_level"))
+        return driver_level or parse_level(query("SHOW default_transaction_isolation")[0][0])
 
     def setting_values(self, names: list[str], query: Query) -> object:
         values = ", ".join(f"pg_catalog.current_setting('{name}', true)" for name in names)
@@ -160,7 +160,7 @@ class PostgresBranch(Branch):
     def suspend_settings(self) -> str:
         if not self.tracks_settings:
             return ""
-        with self.fragile():
+        with self.breaking_on_error():
             suspended: str = self.query(_SUSPEND_SETTINGS)[0][0]
         return suspended
 

@@ -15,13 +15,13 @@ from .branch import MARKER_LIFE, Branch
 from .sqlerror import NOT_READY, READ_ONLY_SESSION, error_code, is_disconnection
 
 
-def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
+def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -> None:
     """Prepare the branch, or record a failure of the run.
 
-    ``last_turn`` is a context manager that ends any transactions that the application left open, and then holds the
-    branch's lock.
+    ``ending_transactions`` is a context manager that ends any transactions that the application left open, and then
+    holds the branch's lock.
     """
-    with _recording_failure(branch, "prepared"), last_turn:
+    with _recording_failure(branch, "prepared"), ending_transactions:
         # A service polls a "watched" branch to learn when to run its callbacks. That branch must be prepared even if it
         # is empty, and the database must remember its outcome until the polling ends.
         if branch.connected and branch.watched and not branch.is_open:
@@ -36,13 +36,15 @@ def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
             branch.note_protected_reads()
 
 
-def commit_in_one_phase(branch: Branch, last_turn: AbstractContextManager[None], check: Callable[[], None]) -> None:
+def commit_in_one_phase(
+    branch: Branch, ending_transactions: AbstractContextManager[None], check: Callable[[], None]
+) -> None:
     """Commit a run's only branch directly, instead of preparing it.
 
     ``check`` is called after the local transactions have ended, and can still prevent the commit by raising.
     Afterwards, the outcome in ``Branch.one_phase`` takes precedence over any recorded failure.
     """
-    with _recording_failure(branch, "committed"), last_turn:
+    with _recording_failure(branch, "committed"), ending_transactions:
         check()
         if branch.is_open:
             branch.send_one_phase_commit()

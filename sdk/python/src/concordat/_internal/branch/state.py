@@ -76,7 +76,7 @@ class RunState:
     def fail(self, failure: Failure) -> Error:
         """Record a failure unless an equally or more severe one is known. Return the exception to raise."""
         with self.mutex:
-            if not self.voted and (not self.failure or failure.gravity > self.failure.gravity):
+            if not self.voted and (not self.failure or failure.severity > self.failure.severity):
                 self.failure = failure
         return failure.error(self.id)
 

@@ -233,7 +233,7 @@ class Committer:
 
         self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
         # Make the next run fetch the cluster's current status.
-        self._cluster.doubt()
+        self._cluster.invalidate_status()
         conflict = ConflictError(str(error), error.id)
         conflict.__cause__ = error
         return RetryError(conflict)

@@ -120,16 +120,18 @@ class Run(Request):
             await super()._prepare()
             return
 
-        self._check_obstacles()
+        self._run_final_checks()
         if not self.state.failure:
             [only] = self.schedulers.values()
 
-            # ``last_turn`` ends any local transactions that are still open, and locks the connection.
-            await only.branch.run(commit_in_one_phase, only.branch, only.last_turn(), self._check_before_commit)
+            # ``ending_transactions`` ends any local transactions that are still open, and locks the connection.
+            await only.branch.run(
+                commit_in_one_phase, only.branch, only.ending_transactions(), self._check_before_commit
+            )
 
     def _check_before_commit(self) -> None:
         """Run the checks that normally follow the prepare. They must come first here, since a commit is final."""
-        self._check_obstacles()
+        self._run_final_checks()
 
         # This may run on another thread. Recording the commit before reading ``cancelled`` guarantees that a concurrent
         # cancellation either prevents the commit or sees it.

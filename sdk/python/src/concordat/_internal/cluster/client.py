@@ -46,18 +46,18 @@ class Cluster:
     def __init__(self, nodes: Sequence[Node]) -> None:
         self.nodes = nodes
         self._status: Status | None = None
-        self._doubted = 0.0  # a Status requested before this time is stale
+        self._invalidated_at = 0.0  # a Status requested before this time is stale
         # The node whose request failed most recently, which the next search avoids.
         self._failed: Node | None = None
         self._search_locks: dict[int, threading.Lock] = {}  # keyed by process id
         self._detectors: dict[int, FailureDetector] = {}  # keyed by process id
         # The time and the error of the last search that found no usable node.
-        self._last_miss: tuple[float, TryError] | None = None
+        self._last_failed_search: tuple[float, TryError] | None = None
         self._unanswered: set[object] = set()  # one token for each unanswered Submit that is being resent
 
-    def doubt(self, failed: Node | None = None) -> None:
+    def invalidate_status(self, failed: Node | None = None) -> None:
         """Invalidate the cached Status. The next search avoids the ``failed`` node if possible."""
-        self._doubted, self._failed = time.monotonic(), failed
+        self._invalidated_at, self._failed = time.monotonic(), failed
 
     async def admit(self, runtime: Runtime, deadline: float) -> Status:
         """Wait until the cluster has a leader, and return its Status. Call this before starting a transaction.
@@ -102,7 +102,10 @@ class Cluster:
     ) -> Json:
         """Resend a request until it succeeds, fails permanently or times out. Call ``admit`` first."""
         content = json.dumps(body).encode() if body is not None else None
-        status, backoff, last, token = self._status, Backoff(runtime, deadline), None, object()
+        status = self._status
+        backoff = Backoff(runtime, deadline)
+        last = None
+        token = object()
         try:
             while True:
                 try:
@@ -120,7 +123,7 @@ class Cluster:
                     if last.unanswered and last.repeatable and tries.stop_runs:
                         self._unanswered.add(token)
                 if status and (last.repeatable or last.unanswered):
-                    self.doubt(status.node)
+                    self.invalidate_status(status.node)
 
                 if not last.repeatable or not await backoff.pause():
                     raise ClusterError(str(last), id, last.details) from last.__cause__
@@ -142,9 +145,9 @@ class Cluster:
         return detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
 
     def _fresh(self) -> Status | None:
-        """Return the cached Status, unless it is more than 10 s old or ``doubt`` has invalidated it."""
+        """Return the cached Status, unless it is more than 10 s old or ``invalidate_status`` has invalidated it."""
         status = self._status
-        return status if status and status.asked > max(self._doubted, time.monotonic() - 10) else None
+        return status if status and status.asked > max(self._invalidated_at, time.monotonic() - 10) else None
 
     def _find(self, deadline: float) -> Status:
         """Search for a usable node, or share the result of a search that is already in progress."""
@@ -160,12 +163,12 @@ class Cluster:
                 return status
 
             # If another thread's search failed while this one waited for the lock, share its error.
-            if self._last_miss and self._last_miss[0] > arrived:
-                raise self._last_miss[1]
+            if self._last_failed_search and self._last_failed_search[0] > arrived:
+                raise self._last_failed_search[1]
             try:
                 self._status = self._ask(deadline)
             except TryError as error:
-                self._last_miss = time.monotonic(), error
+                self._last_failed_search = time.monotonic(), error
                 raise
             return self._status
         finally:
@@ -174,21 +177,21 @@ class Cluster:
     def _ask(self, deadline: float) -> Status:
         """Query all nodes in parallel. Prefer the leader, and use the node that just failed only as a last resort."""
         failed, timeout = self._failed, min(STATUS_TIMEOUT, max(0.001, deadline - time.monotonic()))
-        questions = {in_background(functools.partial(node.status, timeout)) for node in self.nodes}
+        probes = {in_background(functools.partial(node.status, timeout)) for node in self.nodes}
 
         found: Status | None = None
         errors = []
 
         # Collect responses until the leader has answered. Only the leader reports "ready", but any other node that
         # returns a Status can forward requests to it.
-        while questions and not (found and found.body.get("ready") and found.node is not failed):
+        while probes and not (found and found.body.get("ready") and found.node is not failed):
             # Once a usable node is known, wait only briefly, so that a hung node does not delay every run.
-            answered, questions = futures.wait(questions, 0.1 if found else None, futures.FIRST_COMPLETED)
+            answered, probes = futures.wait(probes, 0.1 if found else None, futures.FIRST_COMPLETED)
             if not answered:
                 break
-            for question in answered:
+            for probe in answered:
                 try:
-                    status = question.result()
+                    status = probe.result()
                 except TryError as error:
                     errors.append(error)
                     continue

@@ -114,7 +114,8 @@ def _reason_to_give_up(old: Status, news: Status, silent: bool) -> str | None:
         return None
 
     # Compare the terms too, because a lagging node may report the leader of an earlier term.
-    leader, is_later = news.body.get("leader"), int(news.body.get("term", 0)) > int(old.body.get("term", 0))
+    leader = news.body.get("leader")
+    is_later = int(news.body.get("term", 0)) > int(old.body.get("term", 0))
     if leader != old.body.get("leader") and is_later:
         return f"no response, and node {leader} is now the leader"
     return f"the node no longer responds, but {news.node.url} does" if silent else None

@@ -135,7 +135,7 @@ class Exchange:
 
         # Wait for a busy service for at most half of the remaining time. ``misses`` lists the replicas that responded
         # with 421, and ``rejections`` counts the responses with 429.
-        patience = (time.monotonic() + deadline) / 2
+        give_up_at = (time.monotonic() + deadline) / 2
         misses: list[str] = []
         rejections = 0
         while True:
@@ -151,7 +151,7 @@ class Exchange:
             elif (answer.status, verdict) == (429, "busy"):
                 await discard(answer)
                 rejections += 1
-                await self._after_rejection(rejections, patience)
+                await self._after_rejection(rejections, give_up_at)
             else:
                 if _is_outage(answer) or (receipts and receipts.unavailable):
                     state.unavailable = True
@@ -171,7 +171,7 @@ class Exchange:
         If the run has holds and no connection can be established, try again. The load balancer may have picked a dead
         replica, while the replica with the hold is still alive.
         """
-        patience = (time.monotonic() + deadline) / 2
+        give_up_at = (time.monotonic() + deadline) / 2
         failures = 0
         while True:
             remaining = milliseconds(state.remaining())
@@ -183,7 +183,7 @@ class Exchange:
                 answer = await self.send_once(transmission)
             except Exception as error:
                 failures += 1
-                may_repeat = header.tickets and failures < _MAX_CONNECT_FAILURES and time.monotonic() < patience
+                may_repeat = header.tickets and failures < _MAX_CONNECT_FAILURES and time.monotonic() < give_up_at
                 if may_repeat and self.is_connect_error and self.is_connect_error(error):
                     continue
                 raise
@@ -203,9 +203,9 @@ class Exchange:
         if misses >= 32:
             await self.runtime.sleep(random.uniform(0, 0.002))
 
-    async def _after_rejection(self, rejections: int, patience: float) -> None:
+    async def _after_rejection(self, rejections: int, give_up_at: float) -> None:
         """Back off after status 429. Raise UndeliverableError if the request cannot be resent in time."""
-        if not self.repeatable or time.monotonic() >= patience:
+        if not self.repeatable or time.monotonic() >= give_up_at:
             message = f"the service is busy: it is stopping, or has no free thread for this transaction ({self.target})"
             raise UndeliverableError(Failure(ConflictError, message))
         await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))

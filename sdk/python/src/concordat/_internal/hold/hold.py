@@ -96,7 +96,7 @@ class Hold:
         # The requests that want to use the hold. Each entry is a future that completes when it reaches the front.
         self._queue = WaitQueue()
         # The queue entry of the request that is using the hold.
-        self._turn = self._queue.join()
+        self._current_entry = self._queue.join()
         self._abandon: Abandon | None = abandon  # aborts the current request; None between requests
         self._schedule_check()
 
@@ -111,19 +111,19 @@ class Hold:
         If this returns True, call ``leave`` afterwards. False means that the wait timed out, and a failure has been
         recorded in ``state``.
         """
-        turn = self._queue.join()
+        entry = self._queue.join()
         try:
-            await state.runtime.until(turn, state.remaining())
+            await state.runtime.until(entry, state.remaining())
         except BaseException:
-            self._queue.leave(turn)
+            self._queue.leave(entry)
             raise
 
-        if not turn.done():
-            self._queue.leave(turn)
+        if not entry.done():
+            self._queue.leave(entry)
             state.fail(lost_hold("an earlier call of the transaction is still running"))
             return False
 
-        self._turn, self._abandon = turn, abandon
+        self._current_entry, self._abandon = entry, abandon
         return True
 
     async def rewind(self, state: RunState, step: str) -> None:
@@ -151,7 +151,8 @@ class Hold:
     def take(self, state: RunState, database: Database) -> Scheduler | None:
         """Transfer a branch to the current request. Return None if no earlier call used the database."""
         with self._mutex:
-            ended, scheduler = self._ended, self._branches.pop(database, None) if not self._ended else None
+            ended = self._ended
+            scheduler = None if ended else self._branches.pop(database, None)
         if ended:  # a new branch would not see the work of the earlier calls
             raise state.fail(lost_hold(_ENDED))
         return scheduler.hand_over(state, self.next_step) if scheduler else None
@@ -260,7 +261,7 @@ class Hold:
             if state.failure or self._ended or not self._steps:
                 await self.end()
         finally:
-            self._queue.leave(self._turn)
+            self._queue.leave(self._current_entry)
 
     async def end(self) -> None:
         """Roll back everything that is not prepared, without waiting for a running handler, which may be stuck."""
@@ -292,13 +293,13 @@ class Hold:
             return
 
         # Ping only if the hold is free right now, because a running call may be using the connections.
-        turn = self._queue.join()
+        entry = self._queue.join()
         try:
-            idle_branches = self._idle_branches() if turn.done() else []
+            idle_branches = self._idle_branches() if entry.done() else []
             if not all([await branch.run(branch.ping) for branch in idle_branches]):
                 await self.end()
         finally:
-            self._queue.leave(turn)
+            self._queue.leave(entry)
 
         if not self._ended:
             self._schedule_check()

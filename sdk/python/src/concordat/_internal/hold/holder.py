@@ -60,8 +60,8 @@ class Holder:
 
     def find(self, header: TransactionHeader, step: str) -> Hold | None:
         """Return the hold that issued a ticket for ``step`` in the header's run, or None if that hold has ended."""
-        of_run = (hold for hold in list(self._holds) if (hold.first.id, hold.first.run) == (header.id, header.run))
-        return next((hold for hold in of_run if step in hold.issued), None)
+        same_run = (hold for hold in list(self._holds) if (hold.first.id, hold.first.run) == (header.id, header.run))
+        return next((hold for hold in same_run if step in hold.issued), None)
 
     def spawn_callbacks(self, runtime: Runtime, step: Step[None]) -> Future[None]:
         """Start a background coroutine that runs callbacks. A graceful shutdown waits for the returned future."""

@@ -88,18 +88,18 @@ def lease_for_hold(
     # The queue acts as a semaphore with ``limit`` slots. The future that ``join`` returns completes when this branch
     # gets a slot, and the branch keeps that slot until its connection returns to the pool.
     limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
-    place = database.held_branches.join(limit)
+    slot = database.held_branches.join(limit)
     try:
-        if not place.done():
-            database.wait(place, seconds)
-        if not place.done():
+        if not slot.done():
+            database.wait(slot, seconds)
+        if not slot.done():
             state.check()
             message = f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or max_holds"
             raise state.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
         taken = lease(max(0.001, deadline - time.monotonic()))
     except BaseException:
-        database.held_branches.leave(place)
+        database.held_branches.leave(slot)
         raise
 
-    taken.after_return = lambda: database.held_branches.leave(place)
+    taken.after_return = lambda: database.held_branches.leave(slot)
     return taken

@@ -31,7 +31,7 @@ Keep = Callable[[list[str], Tickets], None]
 
 # The request that ends a hold reuses the first call's headers, because a gateway needs the same credentials and routing
 # information. These headers apply only to the original call, and are left out.
-_OF_ONE_CALL = re.compile(
+_PER_CALL_HEADERS = re.compile(
     r"content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*"
     r"|x-(http-)?method(-override)?|trace(parent|state)|concordat-.*",
     re.IGNORECASE,
@@ -45,7 +45,7 @@ class RemoteHold:
         """``name`` is the service's name. ``exchange`` is the first call, whose URL and HTTP client are reused."""
         self._name = name
         self._first_ticket = first_ticket
-        headers = {name: value for name, value in exchange.headers.items() if not _OF_ONE_CALL.fullmatch(name)}
+        headers = {name: value for name, value in exchange.headers.items() if not _PER_CALL_HEADERS.fullmatch(name)}
         self._exchange = replace(exchange, method="OPTIONS", headers=headers)
 
     async def prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> None:

@@ -86,7 +86,7 @@ class Scheduler:
         It waits for the connection, checks that the statement is allowed, and sets the right savepoint. An autocommit
         statement arrives as a transaction whose ``scope`` is None, and is committed on exit.
         """
-        with self._turn(transaction, statement):
+        with self._exclusive_use(transaction, statement):
             # The request may have ended during the wait, in which case ``check`` raises.
             if self.savepoints.finished or not self.branch.connected:
                 self._state.check()
@@ -101,7 +101,7 @@ class Scheduler:
 
             if not transaction.aborted:
                 self.savepoints.begin_branch(transaction)
-            self._admit(transaction, statement)
+            self._check_allowed(transaction, statement)
 
             # If another transaction is still current after the wait, it has written, and the only option is to read
             # beside it.
@@ -117,25 +117,25 @@ class Scheduler:
             if "advisory-lock" in statement.traits:
                 self._note_session_lock(transaction.checkout)
 
-            self._count(transaction, statement)
+            self._record_statement(transaction, statement)
             self._history.shared_reads.note_statement(statement, in_local_transaction=transaction.scope is not None)
             if writer:
-                place = self._beside(writer, transaction, statement)
+                savepoint = self._beside(writer, transaction, statement)
             else:
-                place = self.savepoints.inside(transaction, statement)
+                savepoint = self.savepoints.inside(transaction, statement)
 
             try:
-                with place:
+                with savepoint:
                     yield
             except Exception:
-                self._history.shared_reads.note_doubt()
+                self._history.shared_reads.note_possible_write()
                 raise
             finally:
                 if not transaction.scope:
                     self.savepoints.finish(transaction, commit=True)
 
     @contextmanager
-    def last_turn(self, succeeded: bool = True) -> Iterator[None]:
+    def ending_transactions(self, succeeded: bool = True) -> Iterator[None]:
         """End the request's local transactions, and give the enclosed block exclusive use of the connection.
 
         This precedes the prepare. If the request succeeded, first wait for any transaction that has a statement in
@@ -156,19 +156,19 @@ class Scheduler:
 
     def end_call(self, succeeded: bool) -> bool:
         """Leave a held branch ready for the next call, and return whether this call wrote."""
-        wrote = self.branch.end_call(self.last_turn(succeeded), succeeded)
+        wrote = self.branch.end_call(self.ending_transactions(succeeded), succeeded)
 
         # When a SELECT fails, SharedReads asks whether the branch has ever written, and blames any unexplained write on
         # the preceding SELECTs. Tell it about this call's writes, so that they do not fail a later call. A failed call
         # counts too, because the database's answer includes writes that were rolled back.
         if wrote or not succeeded:
-            self._history.shared_reads.note_doubt()
+            self._history.shared_reads.note_possible_write()
         return wrote
 
     # Waiting for the connection.
 
     @contextmanager
-    def _turn(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+    def _exclusive_use(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
         """Wait until no writer blocks the statement, and then hold the branch's lock for the enclosed block."""
         self._sending.add(transaction)
         try:
@@ -217,7 +217,7 @@ class Scheduler:
 
     # Checks and bookkeeping before each statement.
 
-    def _admit(self, transaction: LocalTransaction, statement: Statement) -> None:
+    def _check_allowed(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Raise if the statement must not run, for example because it writes in a read-only transaction."""
         branch = self.branch
         transaction.locked_rows |= statement.is_locking_read
@@ -234,7 +234,7 @@ class Scheduler:
 
         self._history.snapshot.check(branch, transaction, statement)
 
-    def _count(self, transaction: LocalTransaction, statement: Statement) -> None:
+    def _record_statement(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Number the statement, so that a commit can tell which open transactions read before it wrote."""
         self.savepoints.open.add(transaction)
         transaction.worker = self.branch.database.worker()

@@ -122,7 +122,7 @@ class Savepoints:
         This may query the database, as a SELECT can write too.
         """
         if not current.wrote:
-            with self._branch.fragile():
+            with self._branch.breaking_on_error():
                 current.wrote = self._branch.has_written(current.counters)
         return current.wrote
 
@@ -136,16 +136,16 @@ class Savepoints:
         if transaction is not self.current:
             # Consecutive simple SELECTs in autocommit mode share one savepoint, which saves round trips. A read-only
             # savepoint cannot be shared, because the next statement would inherit that mode.
-            is_alone = not transaction.scope and not transaction.read_only
-            transaction.shares_savepoint = is_alone and statement.is_plain_read and self._branch.shares_reads
+            is_plain_autocommit = not transaction.scope and not transaction.read_only
+            transaction.shares_savepoint = is_plain_autocommit and statement.is_plain_read and self._branch.shares_reads
             self._resume(transaction)
 
         # Preserve advisory locks until the global commit, and save any settings that the statement will change.
-        session = None
+        values_before = None
         if not transaction.aborted:
             self._branch.keep_locks(statement)
             self._settings.before_change(transaction, statement)
-            session = self._settings.session_values(statement)
+            values_before = self._settings.session_values(statement)
 
         try:
             with self._branch.executing(statement):
@@ -162,7 +162,7 @@ class Savepoints:
         # change, unless the values are known to be the same as before.
         if "session" in statement.traits:
             self._branch.keep_settings(statement)
-            if session is None or session != self._settings.session_values(statement):
+            if values_before is None or values_before != self._settings.session_values(statement):
                 self._settings.note_session_change(transaction.checkout)
 
     def _needs_savepoint(self, transaction: LocalTransaction) -> bool:
@@ -178,8 +178,8 @@ class Savepoints:
 
         # MariaDB and MySQL detect writes by comparing the session's row counters. Reading them costs a round trip, so
         # take a baseline only if ``has_written`` may be called for this transaction.
-        may_be_asked = transaction.scope or transaction.read_only or len(self.open) > 1
-        if may_be_asked and not transaction.wrote:
+        needs_baseline = transaction.scope or transaction.read_only or len(self.open) > 1
+        if needs_baseline and not transaction.wrote:
             transaction.counters = self._branch.write_counters()
 
         self.current = transaction
@@ -247,7 +247,7 @@ class Savepoints:
         self._settings.restore(transaction)
 
     def _roll_back(self, transaction: LocalTransaction) -> None:
-        if transaction.scope and transaction.scope.has_branches:
+        if transaction.scope and transaction.scope.has_remote_writes:
             with suppress(Exception):  # an error here has already marked the branch as broken
                 # Another service wrote while this transaction was open, so the rollback normally fails the run.
                 # However, SQLAlchemy also rolls back when it closes a session that only read, which is harmless. The

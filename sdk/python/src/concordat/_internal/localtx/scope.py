@@ -21,7 +21,7 @@ class Scope:
         self._open_scopes = open_scopes
         self.rolled_back = False
         # True if, while this scope was open, a called service wrote or a payload was added.
-        self.has_branches = False
+        self.has_remote_writes = False
         open_scopes.add(self)
         self.enter()
 

@@ -31,7 +31,7 @@ class Settings:
     def check(self, transaction: LocalTransaction, open_transactions: set[LocalTransaction]) -> None:
         """Fail the run if the transaction would inherit a setting from another transaction or checkout."""
         own = transaction.checkout
-        if own.disturbed or any(other.changed_session for other in self._checkouts - {own}):
+        if own.has_foreign_state or any(other.changed_session for other in self._checkouts - {own}):
             raise forbid_overlap(self._state, "one changed a session setting, which would also apply to the other")
 
         if self._unknown_settings or any(other.unknown_settings for other in open_transactions - {transaction}):
@@ -97,11 +97,11 @@ class Settings:
         """
         if len(self._checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
             return None
-        with self._branch.fragile():
+        with self._branch.breaking_on_error():
             return self._branch.dialect.setting_values(statement.session, self._branch.query)
 
     def note_session_change(self, checkout: Checkout) -> None:
         """Record that a checkout has changed the session, which makes the other open checkouts unusable."""
         checkout.changed_session = True
         for other in self._checkouts - {checkout}:
-            other.disturbed = True
+            other.has_foreign_state = True

@@ -46,9 +46,9 @@ class SharedReads:
         elif in_local_transaction or not statement.is_plain_read:
             # Even a plain read counts if it is in a local transaction. That is where users are told to put a SELECT
             # that writes, so its write must not be blamed on the autocommit reads that follow.
-            self.note_doubt()
+            self.note_possible_write()
 
-    def note_doubt(self) -> None:
+    def note_possible_write(self) -> None:
         """Record that the branch may have written, because a statement failed or may have called a function."""
         if self._written is Written.NO:
             self._written = Written.UNKNOWN
@@ -96,6 +96,6 @@ class SharedReads:
 
     def _ask(self, branch: Branch) -> None:
         """Ask the database whether the branch has written. If the query fails, the branch is marked as broken."""
-        with branch.fragile():
+        with branch.breaking_on_error():
             has_written = branch.has_ever_written()
         self._written = Written.YES if has_written else Written.NO

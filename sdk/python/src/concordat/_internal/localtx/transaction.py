@@ -34,7 +34,7 @@ class Checkout:
 
     # True if this checkout changed the session's state, for example with SET.
     changed_session: bool = False
-    disturbed: bool = False  # another checkout changed the session while this one was open
+    has_foreign_state: bool = False  # another checkout changed the session while this one was open
     # True if this checkout took a session-level advisory lock.
     took_session_lock: bool = False
 

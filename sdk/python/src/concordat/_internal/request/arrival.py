@@ -38,7 +38,7 @@ _ASGI_REQUEST = {
     *("headers", "client", "server"),
 }
 # The environ key that marks a request as forwarded by another worker, so that it is not forwarded again.
-_PASSED = "concordat.passed"
+_FORWARDED = "concordat.passed"
 # The environ or scope key under which ``hide_header`` saves the transaction header.
 _HIDDEN = "concordat.transaction"
 
@@ -103,7 +103,7 @@ class Arrival:
         """
         headers = {key[5:].lower().replace("_", "-"): value for key, value in environ.items() if key[:5] == "HTTP_"}
         arrival = cls(_hidden_header(environ) | headers, functools.partial(_read_wsgi, environ))
-        if _PASSED in environ:
+        if _FORWARDED in environ:
             return arrival
 
         arrival.threads = None if environ.get("wsgi.multithread") else 1
@@ -138,8 +138,8 @@ class Arrival:
         arrival = cls(_hidden_header(scope) | headers, read_body, math.inf)
 
         # An unfamiliar key in the scope, such as "user", was added by an outer middleware. Forwarding would lose it.
-        additions = {key.partition(".")[0] for key in scope} - _ASGI_REQUEST - {"app", "state", "extensions"}
-        if scope.get("server") and additions <= _NEUTRAL_PACKAGES and _is_outermost():
+        added_keys = {key.partition(".")[0] for key in scope} - _ASGI_REQUEST - {"app", "state", "extensions"}
+        if scope.get("server") and added_keys <= _NEUTRAL_PACKAGES and _is_outermost():
             request = {key: scope[key] for key in _ASGI_REQUEST & scope.keys()}
             serve = functools.partial(_serve_asgi, app, loop, dict(scope.get("state", {})))
             arrival._worker = Worker((scope["server"], scope.get("root_path")), request, serve, blocks=False)
@@ -184,7 +184,7 @@ def _serve_wsgi(app: Callable[..., Any], request: dict[str, Any], body: bytes, e
 
     streams = {"wsgi.input": io.BytesIO(body), "wsgi.errors": sys.stderr}
     try:
-        response = app({**request, **streams, "wsgi.version": (1, 0), _PASSED: True}, start_response)
+        response = app({**request, **streams, "wsgi.version": (1, 0), _FORWARDED: True}, start_response)
     except Exception:
         if not started:  # respond with an error, as a WSGI server would
             start_response("500", [])

@@ -77,7 +77,7 @@ class OutgoingCall:
         self._request = require_request("OutgoingCall")
         self._work = _Work()
         # This call's entry in the request's call queue. The future completes when the call may be sent.
-        self._turn: Future[None] | None = None
+        self._queue_entry: Future[None] | None = None
         # The URL that responded with the redirect now being followed, if any.
         self._redirected_by: str | None = None
         # True once the service's writes have been added to the request, and are therefore due to commit.
@@ -278,9 +278,9 @@ class OutgoingCall:
         if request.tickets is None:
             return None
 
-        self._turn = self._turn or request.call_queue.join()
-        while not self._turn.done():
-            await exchange.runtime.until(self._turn, request.state.remaining())
+        self._queue_entry = self._queue_entry or request.call_queue.join()
+        while not self._queue_entry.done():
+            await exchange.runtime.until(self._queue_entry, request.state.remaining())
             request.state.check()
 
         # If an earlier call began a hold and then failed after a redirect, roll that hold back first. This call may
@@ -395,12 +395,12 @@ class OutgoingCall:
                 request.keep(work.receipts, work.tickets)
                 request.begun_holds += work.holds
                 if work.wrote:
-                    request.note_branches(self._scopes)
+                    request.note_remote_write(self._scopes)
                     self._kept_writes = True
 
-        if self._turn:
-            request.call_queue.leave(self._turn)
-            self._turn = None
+        if self._queue_entry:
+            request.call_queue.leave(self._queue_entry)
+            self._queue_entry = None
 
 
 def _keeps_credentials(source: str, target: str) -> bool:

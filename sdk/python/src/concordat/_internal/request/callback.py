@@ -19,7 +19,7 @@ from .context import current
 # Each ORM adapter adds a hook to this list, for use outside distributed transactions. A hook is called as
 # ``hook(callback, on_rollback)``. If the running code is inside one of its ORM's transactions, the hook attaches the
 # callback to that transaction and returns True.
-followers: list[Callable[[Callable[[], None], bool], bool]] = []
+orm_hooks: list[Callable[[Callable[[], None], bool], bool]] = []
 
 
 def call_now(callback: Callback) -> Awaitable[object] | None:
@@ -46,7 +46,7 @@ def follow_local_transaction(callback: Callback, on_rollback: bool) -> bool:
         except Exception:
             logger.exception("a callback of a local transaction failed")
 
-    return any(follow(call, on_rollback) for follow in followers)
+    return any(follow(call, on_rollback) for follow in orm_hooks)
 
 
 def after_commit(callback: Callable[[], object]) -> Awaitable[object] | None:

@@ -121,4 +121,4 @@ def add_payload(participant: str, payload: object) -> None:
     request.add_payload(participant, payload)
 
     # Rolling back a local transaction does not remove the payload, so such a rollback must now fail the run.
-    request.note_branches(list(request.open_scopes))
+    request.note_remote_write(list(request.open_scopes))

@@ -155,8 +155,8 @@ class IncomingRequest:
                 # If the handler raised but only read, there is normally nothing to prepare. A serializable run is
                 # different, because it prepares read-only branches too. A failed handler's branches must never be
                 # prepared, so roll them back in that case.
-                loses_reads = self._exception is not None and request.header.serializable and not request.hold
-                outcome = await self._settle(succeeded and not loses_reads, watched)
+                must_roll_back = self._exception is not None and request.header.serializable and not request.hold
+                outcome = await self._settle(succeeded and not must_roll_back, watched)
 
             # Without a response header, the caller will never receive this call's ticket. Remove the call from the
             # hold, or a branch that it began would stay open and block the caller's next attempt.
@@ -193,7 +193,9 @@ class IncomingRequest:
         """Prepare, hold or roll back, and return the header that reports the result to the caller."""
         request, holder = self._request, self._holder
         own_ticket: Tickets = {}
-        tickets, read_only, prepared = request.changed_tickets, False, False
+        tickets = request.changed_tickets
+        read_only = False
+        prepared = False
 
         # A call in a hold leaves its branches open and gets a new ticket. Any other request prepares or rolls back now.
         # That includes the hold's final OPTIONS request (``header.end``), which reports the ticket as DONE.

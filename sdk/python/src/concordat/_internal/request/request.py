@@ -109,7 +109,7 @@ class Request:
         # A Scope represents one of the application's local transactions or savepoints.
         self.open_scopes: set[Scope] = set()
         # The scopes during which another service wrote or a payload was added. If one rolls back, the run fails.
-        self._scopes_with_branches: set[Scope] = set()
+        self._scopes_with_remote_writes: set[Scope] = set()
         # Each callback, with the scopes in which it was registered.
         self._callbacks: list[tuple[PendingCallback, set[Scope]]] = []
 
@@ -147,7 +147,7 @@ class Request:
 
         # A caller that has neither another branch nor any calls holds no locks. Its wait for a connection cannot be
         # part of a deadlock, so it is allowed to wait longer.
-        scheduler.branch.connect(lease, holds_nothing=self.is_caller and len(self.schedulers) == 1 and not self.called)
+        scheduler.branch.connect(lease, holds_no_locks=self.is_caller and len(self.schedulers) == 1 and not self.called)
         return scheduler
 
     def adopt(self, work: HeldWork) -> None:
@@ -201,13 +201,13 @@ class Request:
         self.state.fail(failure)
         return failure
 
-    def note_branches(self, scopes: Iterable[Scope]) -> None:
+    def note_remote_write(self, scopes: Iterable[Scope]) -> None:
         """Record a write by a service or payload, which rolling back the enclosing local transactions cannot undo."""
         with self.state.mutex:
             self.wrote_elsewhere = True
             for scope in scopes:
-                scope.has_branches = True
-                self._scopes_with_branches.add(scope)
+                scope.has_remote_writes = True
+                self._scopes_with_remote_writes.add(scope)
 
     def add_callback(self, callback: Callback, scopes: Iterable[Scope] = (), on_rollback: bool = False) -> None:
         """Register a callback that runs if the run commits and none of the scopes rolled back.
@@ -283,12 +283,12 @@ class Request:
         """
         self._stop_work(succeeded)
         if succeeded:
-            self._check_obstacles()
+            self._run_final_checks()
 
         wrote = [await each.branch.run(each.end_call, succeeded) for each in self.schedulers.values()]
         if succeeded:
             # Check again: ``end_call`` may have waited for another thread's local transaction, which rolled back.
-            self._check_obstacles()
+            self._run_final_checks()
 
         # If a failed request wrote in other services, those writes must not commit. Withhold their tickets, and let
         # _conclude drop the holds that the request began.
@@ -296,7 +296,8 @@ class Request:
         holds: list[RemoteHold] = []
         with self.state.mutex:
             if succeeded or not (self.wrote_elsewhere or self.calls_in_progress):
-                tickets, holds, self.begun_holds = self.changed_tickets, self.begun_holds, []
+                tickets = self.changed_tickets
+                holds, self.begun_holds = self.begun_holds, []
             else:
                 self.has_unvalidated_reads = True  # the reads of those calls end too
 
@@ -312,7 +313,7 @@ class Request:
         """End the application's work, and return whether it left nothing to commit. ``vote`` may still follow."""
         self._stop_work(succeeded=True)
         wrote = [
-            await each.branch.run(each.branch.request_has_written, each.last_turn())
+            await each.branch.run(each.branch.request_has_written, each.ending_transactions())
             for each in self.schedulers.values()
         ]
         return not (any(wrote) or self.wrote_elsewhere or self.callbacks())
@@ -328,18 +329,18 @@ class Request:
 
     async def _prepare(self) -> None:
         """Prepare the holds in other services, and then the request's own branches."""
-        self._check_obstacles()
+        self._run_final_checks()
         await self._prepare_holds()
         if not self.state.failure:
             await run_concurrently(self.runtime, self.branches, self._prepare_branch)
 
         # Check again: the prepare may have waited for another thread's or task's local transaction, which rolled back.
-        self._check_obstacles()
+        self._run_final_checks()
 
     def _prepare_branch(self, branch: Branch) -> None:
         if not self.state.failure:
-            # ``last_turn`` ends any local transactions that are still open, and locks the connection.
-            prepare(branch, self.schedulers[branch.database].last_turn())
+            # ``ending_transactions`` ends any local transactions that are still open, and locks the connection.
+            prepare(branch, self.schedulers[branch.database].ending_transactions())
 
         # Release this branch's locks without waiting for the other branches. A serializable prepare can wait for a
         # concurrent transaction, and that transaction may in turn be waiting for this branch (L17).
@@ -387,12 +388,12 @@ class Request:
         await drop_holds(self.state, self.unwanted_holds + self.begun_holds)
         return succeeded
 
-    def _check_obstacles(self) -> None:
+    def _run_final_checks(self) -> None:
         """Fail the run if the request's work must not commit, even though the application reported success."""
         for check in self.state.before_vote:
             check()
 
-        if any(scope.rolled_back for scope in list(self._scopes_with_branches)):
+        if any(scope.rolled_back for scope in list(self._scopes_with_remote_writes)):
             self.state.forbid(
                 "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be undone "
                 "separately: let the whole request fail, or make the call while no local transaction that may roll "

@@ -64,11 +64,12 @@ def check_route(route: Route, method: str, path: str) -> None:
         )
 
 
-def check_confirmation(request: Request, target: str, status: int, outcome: ReceiptsHeader | None) -> None:
+def check_confirmation(request: Request, target: str, status: int, response_header: ReceiptsHeader | None) -> None:
     """Prevent a serializable request from committing if a response to one of its calls lacks the confirmation.
 
-    This applies to every response, including errors and redirects. ``target`` is the URL that was called. ``outcome``
-    is the response's parsed Concordat-Receipts header, or None if that header is missing or invalid.
+    This applies to every response, including errors and redirects. ``target`` is the URL that was called.
+    ``response_header`` is the response's parsed Concordat-Receipts header, or None if that header is missing or
+    invalid.
     """
     if not request.header.serializable:
         return
@@ -76,11 +77,11 @@ def check_confirmation(request: Request, target: str, status: int, outcome: Rece
     # A service never reports writes together with an error status, so this combination means that a gateway changed the
     # status. The library discards the receipts of a failed call. The service's branches will therefore be rolled back,
     # and its confirmation no longer counts.
-    ignores_work = outcome and outcome.has_writes and status >= 400
-    if outcome and outcome.serializable and not ignores_work:
+    receipts_are_discarded = response_header and response_header.has_writes and status >= 400
+    if response_header and response_header.serializable and not receipts_are_discarded:
         return
 
-    if not outcome:
+    if not response_header:
         advice = (
             "A gateway, a router or a service without the library sent the response. Raise an error; after a redirect, "
             "call the final URL; or make the call in concordat.outside() if its work may commit independently"

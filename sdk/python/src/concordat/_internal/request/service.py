@@ -323,7 +323,7 @@ class _Admission:
 
         # The request refers to an existing hold, which may be in another process.
         if step and holder != self.holder.name:
-            return await self._pass_on(holder)
+            return await self._forward(holder)
         if self.header.end == "drop":
             return await self.runtime.shield(self._drop_hold(step))
         return await self._continue_hold(step)
@@ -354,8 +354,8 @@ class _Admission:
         # Even a process without holds needs a free thread if it may have to forward calls to another worker's hold.
         # ``worker.blocks`` means that forwarding occupies a server thread, as it does under WSGI.
         worker = self.arrival._worker
-        must_pass_calls = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
-        if not self.holder.budget.admit_request(self.signature, self._threads, must_pass_calls):
+        may_have_to_forward = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
+        if not self.holder.budget.admit_request(self.signature, self._threads, may_have_to_forward):
             return await self._busy()
 
         request = self._new_request(holding=False)
@@ -364,10 +364,10 @@ class _Admission:
 
     async def _begin_hold(self) -> IncomingRequest | Reply:
         """Admit the first call of a new hold, and let the other worker processes forward calls to it."""
-        if obstacle := self._obstacle():
+        if obstacle := self._why_cannot_hold():
             request = self._new_request(holding=False)
             request.state.forbid(f"this service cannot hold transactions open, because {obstacle}")
-            return await self._answer(request)
+            return await self._end_without_handler(request)
 
         # Reserve a thread for forwarding. If every worker used all its threads for new holds, none could forward calls
         # to the hold whose locks they are waiting for.
@@ -382,7 +382,7 @@ class _Admission:
             self.holder.relay.listen(worker, request.state.remaining())
         return self._join(request)
 
-    def _obstacle(self) -> str:
+    def _why_cannot_hold(self) -> str:
         """Return the reason why this service cannot begin a hold, or "" if it can."""
         if not self.holder.service_name:
             return "it has no name: give the middleware the service_name option"
@@ -405,7 +405,7 @@ class _Admission:
         request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
         if not hold:  # a new branch would not see the work of the earlier calls
             request.state.fail(lost_hold("the service rolled back the earlier calls of this transaction"))
-            return await self._answer(request)
+            return await self._end_without_handler(request)
 
         # Wait until the hold is free, and undo any calls after the ticket's step. The sender never accepted their
         # responses, so their work must not commit.
@@ -422,7 +422,11 @@ class _Admission:
         # any other successful request.
         if self.header.end and not request.state.failure:
             request.adopt(hold.take_all(request.state))
-        return await self._answer(request) if self.header.end or request.state.failure else self._join(request)
+        return (
+            await self._end_without_handler(request)
+            if self.header.end or request.state.failure
+            else self._join(request)
+        )
 
     async def _drop_hold(self, step: str) -> Reply:
         """Roll back a hold at the sender's request.
@@ -445,14 +449,14 @@ class _Admission:
         outcome = ReceiptsHeader("none", sorted(request.state.protected_reads))
         return text_reply(200, "the hold is rolled back", self.signature.sign_response(str(outcome)))
 
-    async def _answer(self, request: Request) -> Reply:
+    async def _end_without_handler(self, request: Request) -> Reply:
         """End a request without running its handler."""
         incoming = self._join(request)
         reply = await incoming.aend(200) or text_reply(200, "the hold is prepared", incoming.receipts)
         await self._read_body()
         return replace(reply, callbacks_done=incoming.callbacks_done)
 
-    async def _pass_on(self, holder: str) -> Reply:
+    async def _forward(self, holder: str) -> Reply:
         """Forward a request to its holder if that is a worker of the same server. Otherwise respond with 421."""
         worker, relay, budget = self.arrival._worker, self.holder.relay, self.holder.budget
         if not worker or not relay.reaches(worker, holder):

@@ -85,7 +85,7 @@ class Failure:
         return self.conflict == LOCK_TIMEOUT
 
     @property
-    def gravity(self) -> tuple[int, bool]:
+    def severity(self) -> tuple[int, bool]:
         """A key that orders failures by severity.
 
         A lock timeout outranks other conflicts, because the caller uses it to detect deadlocks across databases.

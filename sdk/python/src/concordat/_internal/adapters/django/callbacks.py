@@ -53,19 +53,19 @@ def with_request_settings(callback: Callback) -> Callback:
     """Wrap a callback to run with the current language, time zone and URL configuration, as when rendering email."""
     if not apps.ready:  # translations require the app registry
         return callback
-    of_request = _RequestSettings.current()
+    captured = _RequestSettings.current()
 
     async def wait_for(value: Awaitable[object]) -> object:
-        with of_request.activated():
+        with captured.activated():
             return await value
 
     def call() -> object:
-        with of_request.activated():
+        with captured.activated():
             value = callback()
         return wait_for(value) if inspect.isawaitable(value) else value
 
     async def acall() -> object:
-        with of_request.activated():
+        with captured.activated():
             return await resolve(callback())
 
     return acall if inspect.iscoroutinefunction(callback) else call

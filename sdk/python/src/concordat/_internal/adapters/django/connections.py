@@ -39,7 +39,7 @@ from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
 from ...context import OUTSIDE, Bound, context
 from ...request import testmode
-from ...request.callback import followers
+from ...request.callback import orm_hooks
 from ...request.context import check_strict, current
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
@@ -64,7 +64,7 @@ def install() -> None:
 
     callback_decorators.extend([with_request_settings, _with_wrappers_of_this_thread])
     thread_cleanups.append(close_old_connections)
-    followers.append(_follow_atomic)
+    orm_hooks.append(_follow_atomic)
     _watch_atomic_blocks()
 
 
@@ -397,8 +397,8 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
     if request.in_test_mode:
         # Django's TestCase wraps each test in atomic blocks, which are allowed. If the innermost block is not one of
         # those, the application opened it, and the same code would fail in production.
-        of_test_case = [getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks]
-        is_open = any(of_test_case) and not of_test_case[-1]
+        from_test_case = [getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks]
+        is_open = any(from_test_case) and not from_test_case[-1]
 
     if is_open:
         raise request.state.forbid(
@@ -460,7 +460,8 @@ class _Loan:
                 self.lease.release = self._discard
 
         with wrapper._loan_lock:
-            wrapper.connection, wrapper._loan = None, None if request.hold else self
+            wrapper.connection = None
+            wrapper._loan = None if request.hold else self
 
     def _give_back(self) -> None:
         """Return the connection to its wrapper if the wrapper can take it, and close whichever one is left over."""

@@ -118,9 +118,9 @@ class Middleware:
 
         if isinstance(request, ASGIRequest):  # Django starts a thread per ASGI request, so threads are unlimited
             loop = asyncio.get_running_loop() if self._async else async_to_sync(_server_loop)()
-            arrival = Arrival.from_asgi(request.scope, request.read, _PassedASGIRequests(self), loop)
+            arrival = Arrival.from_asgi(request.scope, request.read, _ForwardedASGIHandler(self), loop)
         else:
-            arrival = Arrival.from_wsgi(request.META, _PassedWSGIRequests(self))
+            arrival = Arrival.from_wsgi(request.META, _ForwardedWSGIHandler(self))
             arrival.read_body = request.read
         arrival.service_name, arrival.obstacle = _default_name(), self._obstacle()
         return arrival
@@ -157,7 +157,7 @@ async def _server_loop() -> asyncio.AbstractEventLoop:
     return asyncio.get_running_loop()
 
 
-class _PassedWSGIRequests(WSGIHandler):
+class _ForwardedWSGIHandler(WSGIHandler):
     """Handles requests forwarded by other worker processes.
 
     An ordinary WSGIHandler would build a new middleware chain. This one calls the existing Middleware instance, because
@@ -175,7 +175,7 @@ class _PassedWSGIRequests(WSGIHandler):
         return response
 
 
-class _PassedASGIRequests(ASGIHandler):
+class _ForwardedASGIHandler(ASGIHandler):
     """The ASGI counterpart of the handler above."""
 
     def __init__(self, middleware: Middleware) -> None:

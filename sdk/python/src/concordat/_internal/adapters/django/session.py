@@ -28,7 +28,12 @@ from ..dbapi import Connection
 # A cheap pre-filter, because every statement outside a run is checked.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
 # The SET statements that Django itself sends. They do not select a tenant, so they are ignored.
-_OF_DJANGO = ("SET SQL_AUTO_IS_NULL", "SET SESSION TRANSACTION ISOLATION", "SET foreign_key_checks", "SET TRANSACTION")
+_SENT_BY_DJANGO = (
+    "SET SQL_AUTO_IS_NULL",
+    "SET SESSION TRANSACTION ISOLATION",
+    "SET foreign_key_checks",
+    "SET TRANSACTION",
+)
 
 
 @dataclass
@@ -47,7 +52,7 @@ class SessionChanges:
         """Record a statement if it changes the session."""
         sql = text.as_string(wrapper.connection) if hasattr(text, "as_string") else str(text)  # psycopg's composed SQL
         may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
-        if not may_change_session or sql.startswith(_OF_DJANGO):
+        if not may_change_session or sql.startswith(_SENT_BY_DJANGO):
             return
 
         statement = analyze(sql, wrapper._concordat_dialect, parameters)
@@ -99,8 +104,8 @@ class FirstSession:
 
         # A stored function can change a setting without a visible SET. If application code may have used either
         # connection before the run, also compare the settings that functions are known to change.
-        of_functions = _listed_settings(held) if may_differ or was_open or self._was_open else []
-        if not may_differ and not of_functions:  # the usual case, which needs no second connection
+        set_by_functions = _listed_settings(held) if may_differ or was_open or self._was_open else []
+        if not may_differ and not set_by_functions:  # the usual case, which needs no second connection
             return 0, {}
 
         request = held.request
@@ -114,7 +119,7 @@ class FirstSession:
 
         try:
             own = wrapper._session_changes
-            names = sorted({*self.changes.names, *own.names, *of_functions})
+            names = sorted({*self.changes.names, *own.names, *set_by_functions})
             return own.others, {name: query(wrapper.connection, _current_setting(name))[0][0] for name in names}
         finally:
             if not was_open:

@@ -89,7 +89,7 @@ def wrap(
         raise ValueError("the engine or its pool is already wrapped")
     if sync.driver not in _DRIVERS and not testmode.active:
         raise ValueError(_refusal(sync))
-    _check_private_parts(sync)
+    _check_internals(sync)
     has_wrapped.set()
 
     dialect: Any = sync.dialect
@@ -115,7 +115,7 @@ def _refusal(engine: Engine) -> str:
     )
 
 
-def _check_private_parts(engine: Engine) -> None:
+def _check_internals(engine: Engine) -> None:
     """Raise RuntimeError if this version of SQLAlchemy lacks a private attribute that the adapter relies on."""
     fairy = getattr(sqlalchemy.pool, "_ConnectionFairy", None)
     parts = [(engine.dialect, "_on_connect_isolation_level"), (fairy, "_close_special"), (fairy, "_connection_record")]
@@ -437,8 +437,8 @@ class PooledConnection(Connection):
         """Roll back the local transaction, and decide whether that counts against the calls made inside it.
 
         If the application calls a service that writes and then rolls back, the run must fail, because the service's
-        write cannot be undone. A Scope records both facts, as ``has_branches`` and ``rolled_back``. However, SQLAlchemy
-        also rolls back when a session is merely closed, which is harmless if the session only read.
+        write cannot be undone. A Scope records both facts, as ``has_remote_writes`` and ``rolled_back``. However,
+        SQLAlchemy also rolls back when a session is merely closed, which is harmless if the session only read.
         """
         transaction = self._rolled_back = self._transaction
         if not (transaction and transaction.scope and self.session_scope):
@@ -447,7 +447,7 @@ class PooledConnection(Connection):
 
         # The session's transaction may have begun, and made calls, before it took this connection. Count the rollback
         # in both scopes, but only if it discards writes. An explicit session.rollback() is recorded in sessions.py.
-        transaction.scope.has_branches |= self.session_scope.has_branches
+        transaction.scope.has_remote_writes |= self.session_scope.has_remote_writes
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote
         self.session_scope.rolled_back |= transaction.scope.rolled_back
@@ -470,6 +470,7 @@ class PooledConnection(Connection):
 
 def _intercept(original: Callable[..., None], in_run: Callable[..., None]) -> Callable[..., None]:
     """Wrap a method of SQLAlchemy's dialect, so that ``in_run`` handles it for the library's connection proxies."""
+
     @functools.wraps(original)
     def method(connection: Any, *args: Any) -> None:
         (in_run if isinstance(connection, Connection) else original)(connection, *args)

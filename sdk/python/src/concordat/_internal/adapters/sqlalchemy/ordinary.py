@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
-from ...request.callback import followers
+from ...request.callback import orm_hooks
 from ...request.context import current
 
 
@@ -81,7 +81,7 @@ def _defer_callback(function: Callable[[], None], on_rollback: bool) -> bool:
 
 
 # Let ``after_commit`` and ``after_rollback`` offer their callbacks to this module.
-followers.append(_defer_callback)
+orm_hooks.append(_defer_callback)
 
 
 def _innermost(session: Session) -> _Transaction | None:
