@@ -96,11 +96,11 @@ func TestAllOrNothing(t *testing.T) {
 	}
 }
 
-// The checks of TestAllOrNothing must find each of the splits.
+// The checks of TestAllOrNothing must find each of the splits. This test is not parallel: its 24 applications saturate
+// two processors, and beside other tests most of their runs would time out.
 func TestSplitsAreFound(t *testing.T) {
 	thorough(t)
-	registerFaulty(t) // it compiles, so it precedes the parallel tests
-	t.Parallel()
+	registerFaulty(t)
 	b := newTestbed(t)
 	left := map[string]*workload{}
 	for _, f := range splits {
