@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -115,7 +116,9 @@ var holdEndCases = []Case{
 	{Name: "H5/a hold ends with OPTIONS to the URL of its first call, with that call's headers", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		service, requests := recording(c, c.Forward)
-		headers := map[string]string{"Authorization": "Bearer secret", "X-Tenant": "alice", "Idempotency-Key": "7", "If-Match": "*"}
+		kept := map[string]string{"Authorization": "Bearer secret", "X-Tenant": "alice"}
+		headers := map[string]string{"Idempotency-Key": "7", "X-Idempotency-Token": "7", "If-Match": "*", "X-HTTP-Method-Override": "POST"}
+		maps.Copy(headers, kept)
 		calls := []Step{Call(service+"/orders?shop=1", x.Add(1)).With("headers", headers), Call(service+"/lines", x.Add(1))}
 		c.Holding(calls...).OK()
 		c.Holding(append(calls, Fail(500))...).Fails("other")
@@ -125,7 +128,8 @@ var holdEndCases = []Case{
 		for i, how := range map[int]string{2: "prepare", 5: "drop"} {
 			end := requests()[i]
 			c.Check(end.Method == "OPTIONS" && end.Path == "/orders?shop=1" && end.Parameter("end") == how && len(end.Body) == 0, "%s %s %v", end.Method, end.Path, end.Header)
-			for name, want := range map[string]string{"Authorization": "Bearer secret", "X-Tenant": "alice", "Idempotency-Key": "", "If-Match": ""} {
+			for name := range headers {
+				want := kept[name]
 				c.Check(end.Header.Get(name) == want, "end=%s has %s: %q, want %q", how, name, end.Header.Get(name), want)
 			}
 		}

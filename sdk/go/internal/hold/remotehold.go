@@ -27,9 +27,10 @@ type Remote struct {
 	header  http.Header   // that call's headers, which a gateway may need for routing or authentication
 }
 
-// callOnly matches the headers that describe a body, a condition or an idempotency key. They would be wrong in the request
-// that ends a hold: a gateway might wait for the body, or answer from its cache.
-var callOnly = regexp.MustCompile(`(?i)^(content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*)$`)
+// callOnly matches the headers that describe a body, a condition, an idempotency key or a method override. They would
+// be wrong in the request that ends a hold: a gateway might wait for the body, answer from its cache, or turn OPTIONS
+// into the original method.
+var callOnly = regexp.MustCompile(`(?i)^(content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*|x-(http-)?method(-override)?)$`)
 
 // NewRemote records how to reach a service that has just returned its first ticket. Pass the call's context and
 // headers, and a function that sends OPTIONS to the call's URL.

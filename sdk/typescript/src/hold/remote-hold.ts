@@ -16,7 +16,8 @@ import type { Sender } from "./sender.js";
  * Headers that apply only to the original call, and are left out of the request that ends its hold. For example,
  * reusing an idempotency key would make a gateway replay the call's response.
  */
-const PER_CALL_HEADERS = /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency-key)$/;
+const PER_CALL_HEADERS =
+  /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency.*|x-(http-)?method(-override)?)$/;
 
 /** A hold that a call began in another service. The request that ends it reuses that call's URL and credentials. */
 export class RemoteHold {
