@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // The calls of a library to the cluster.
@@ -276,6 +277,37 @@ var submitCases = []Case{
 			x.Is(101)
 			tries := p.sent(submit)
 			c.Check(len(tries) > 1 && bytes.Equal(tries[0].Body, tries[1].Body), "after %v the Submit has changed or was not repeated", failure)
+		}
+	}},
+	{Name: "cluster/a run stays with its cluster, even if the address leads to another one", Once: true, Run: func(c *C) {
+		var replaced atomic.Bool
+		p := proxy(c, on{
+			status: func(_ int, request *Message) *Message {
+				response := c.ToNode(request)
+				if id := []byte(response.Field("cluster_id")); replaced.Load() {
+					response.Body = bytes.ReplaceAll(response.Body, id, bytes.Repeat([]byte("0"), len(id)))
+				}
+				return response
+			},
+			submit: func(int, *Message) *Message {
+				if !replaced.Swap(true) {
+					return Reply(http.StatusBadGateway)
+				}
+				return rejection(409, "WRONG_CLUSTER", "FAIL")
+			},
+			release: func(int, *Message) *Message { return rejection(409, "WRONG_CLUSTER", "FAIL") },
+		})
+		x := c.Row("a")
+		p.transaction(x.Add(1)).Fails("unknown-outcome").Ran(1)
+
+		original := p.sent(submit)[0]
+		c.ToNode(original)
+		x.Becomes(101)
+
+		eventually.True(c, "the caller sends a Release", func() bool { return len(p.sent(release)) > 0 })
+		for _, m := range slices.Concat(p.sent(submit), p.sent(release)) {
+			got, want := m.Header.Get("Concordat-Cluster"), original.Header.Get("Concordat-Cluster")
+			c.Check(got == want, "%s is addressed to cluster %s, want %s", m.Path, got, want)
 		}
 	}},
 	{Name: "cluster/the action decides that a Submit fails, whatever its status and reason", Once: true, Run: func(c *C) {

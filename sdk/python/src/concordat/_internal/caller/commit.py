@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from ..branch.branch import OnePhaseOutcome
 from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
-from ..cluster.nodes import Json
+from ..cluster.nodes import Json, Status
 from ..runtime import Backoff
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of
@@ -48,19 +48,21 @@ class Committer:
         self._attempts = attempts
         # The id that the application chose as an idempotency key, or None if the library generates the ids.
         self._chosen_id = attempts.options.id
+        # The Status with which the current run began, or None before the first run.
+        self._start: Status | None = None
         self.report = Report(cluster, attempts)
 
     async def get(self, id: str) -> Outcome:
-        await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
-        return _outcome(id, await self._cluster.get(self._attempts.runtime, id, self._attempts.deadline))
+        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
+        return _outcome(id, await self._cluster.get(self._attempts.runtime, self._start, id, self._attempts.deadline))
 
     async def admit(self) -> tuple[str, str]:
         """Wait until the cluster has a leader. Return the required id prefix, and the current log index.
 
         The run sends that index back as ``since``, to show that it began after that point in the log.
         """
-        status = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
-        return status.body.get("id_prefix", ""), status.body["index"]
+        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
+        return self._start.body.get("id_prefix", ""), self._start.body["index"]
 
     async def await_unused(self, id: str) -> None:
         """Return once an application-chosen id is known to be unused.
@@ -71,7 +73,7 @@ class Committer:
         backoff, seen_undecided = Backoff(self._attempts.runtime, deadline), False
         while True:
             try:
-                answer = await self._cluster.check(self._attempts.runtime, id, deadline)
+                answer = await self._cluster.check(self._attempts.runtime, self._start, id, deadline)
             except ClusterError as error:
                 # The other transaction with this id may have committed, so the error must not suggest a rollback.
                 if seen_undecided or error.reason == "MAY_HAVE_COMMITTED":
@@ -248,7 +250,7 @@ class Committer:
         tries.stop_runs = not body["branches"]
 
         self._attempts.requested_commit = RequestedCommit(id)
-        answer = await self._cluster.submit(self._attempts.runtime, body, deadline, tries)
+        answer = await self._cluster.submit(self._attempts.runtime, self._start, body, deadline, tries)
         if answer.get("outcome") not in ("COMMIT", "ABORT"):
             tries.sent = tries.unanswered = True
             raise ClusterError("the response has no outcome", id)
@@ -264,7 +266,9 @@ class Committer:
         if run.state.failure and run.state.failure.participant:
             body["participant"] = run.state.failure.participant
         try:
-            answer = await self._cluster.release(self._attempts.runtime, run.id, body, time.monotonic() + 10)
+            answer = await self._cluster.release(
+                self._attempts.runtime, self._start, run.id, body, time.monotonic() + 10
+            )
         except ClusterError:
             return None  # the agents roll back at the run's timeout
         return answer.get("outcome")

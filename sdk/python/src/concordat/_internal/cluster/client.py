@@ -82,25 +82,35 @@ class Cluster:
             if not await backoff.pause():
                 raise ClusterError(f"no leader was found before the deadline: {problem}")
 
-    async def submit(self, runtime: Runtime, body: Json, deadline: float, tries: Tries) -> Json:
+    async def submit(self, runtime: Runtime, start: Status | None, body: Json, deadline: float, tries: Tries) -> Json:
         """Ask the cluster to commit the transaction described in the body."""
-        return await self._call(runtime, body["id"], "", body, deadline, tries)
+        return await self._call(runtime, start, body["id"], "", body, deadline, tries)
 
-    async def release(self, runtime: Runtime, id: str, body: Json, deadline: float) -> Json:
+    async def release(self, runtime: Runtime, start: Status | None, id: str, body: Json, deadline: float) -> Json:
         """Ask the cluster to roll back a run. The response contains the actual outcome, which may be COMMIT."""
-        return await self._call(runtime, id, f"/{id}:release", body, deadline)
+        return await self._call(runtime, start, id, f"/{id}:release", body, deadline)
 
-    async def get(self, runtime: Runtime, id: str, deadline: float) -> Json:
-        return await self._call(runtime, id, f"/{id}", None, deadline)
+    async def get(self, runtime: Runtime, start: Status | None, id: str, deadline: float) -> Json:
+        return await self._call(runtime, start, id, f"/{id}", None, deadline)
 
-    async def check(self, runtime: Runtime, id: str, deadline: float) -> Json:
+    async def check(self, runtime: Runtime, start: Status | None, id: str, deadline: float) -> Json:
         """Ask whether an id chosen by the application is still unused."""
-        return await self._call(runtime, id, f"/{id}:check", {}, deadline)
+        return await self._call(runtime, start, id, f"/{id}:check", {}, deadline)
 
     async def _call(
-        self, runtime: Runtime, id: str, path: str, body: Json | None, deadline: float, tries: Tries | None = None
+        self,
+        runtime: Runtime,
+        start: Status | None,
+        id: str,
+        path: str,
+        body: Json | None,
+        deadline: float,
+        tries: Tries | None = None,
     ) -> Json:
-        """Resend a request until it succeeds, fails permanently or times out. Call ``admit`` first."""
+        """Resend a request until it succeeds, fails permanently or times out.
+
+        ``start`` is the Status that ``admit`` returned, which identifies the cluster that must answer.
+        """
         content = json.dumps(body).encode() if body is not None else None
         status = self._status
         backoff = Backoff(runtime, deadline)
@@ -110,6 +120,7 @@ class Cluster:
             while True:
                 try:
                     status = status or self._fresh() or await runtime.block(functools.partial(self._find, deadline))
+                    status = status.for_run(start)
                     timeout = min(TRY_TIMEOUT, max(0.001, deadline - time.monotonic()))
                     return await runtime.block(functools.partial(self._try, status, path, content, timeout))
                 except TryError as error:

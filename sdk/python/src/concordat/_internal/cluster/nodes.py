@@ -64,6 +64,15 @@ class Status:
         """The cluster's identity. The timeline distinguishes a cluster restored from a backup from the original."""
         return f"{self.body['cluster_id']}/{self.body['timeline']}"
 
+    def for_run(self, start: Status | None) -> Status:
+        """Return the Status to use for a request of a run that began with ``start``.
+
+        If this node belongs to an unrelated cluster, the request still names the original one, so that it is rejected.
+        """
+        if start and start.body["cluster_id"] != self.body["cluster_id"]:
+            return Status(self.node, start.body, self.asked)
+        return self
+
     def send(self, path: str, content: bytes | None, timeout: float) -> Json:
         """Send a request once. The header makes a different cluster, or a restored copy of this one, reject it."""
         headers = {"Concordat-Cluster": self.cluster}

@@ -99,6 +99,15 @@ public final class ClusterClient {
                     term.isEmpty() ? 0 : Long.parseLong(term),
                     time);
         }
+
+        /**
+         * Returns the cluster to name in a request of a run that began with this status. The run follows its cluster to
+         * a new timeline, but never moves to an unrelated cluster, which knows nothing of its outcome.
+         */
+        String clusterHeaderFor(Status latest) {
+            String idAndSlash = cluster.substring(0, cluster.indexOf('/') + 1);
+            return latest.cluster.startsWith(idAndSlash) ? latest.cluster : cluster;
+        }
     }
 
     /** What an error tells the caller to do: send the same request again, retry the transaction, or give up. */
@@ -465,7 +474,7 @@ public final class ClusterClient {
         Tries tries = new Tries();
         Status target = Objects.requireNonNullElse(status, start);
         int node = target.node;
-        String cluster = target.cluster;
+        String cluster = start.clusterHeaderFor(target);
 
         try {
             for (long pause = 10; ; pause = nextPause(pause)) {
@@ -507,7 +516,7 @@ public final class ClusterClient {
                 node = found != null ? found.node : (node + 1) % nodes.size();
                 target = Objects.requireNonNullElse(found, target);
                 if (!tries.unanswered) { // After an unanswered try, stay with the cluster that may have executed it.
-                    cluster = target.cluster;
+                    cluster = start.clusterHeaderFor(target);
                 }
             }
         } catch (CancellationException e) {
