@@ -110,13 +110,16 @@ func (d *database) signatures() []string {
 		FROM information_schema.routines r WHERE routine_schema = 'concordat_$DB'`)), "\n")
 }
 
+// unstableRoutine matches the routines for settings and session locks, which docs/reference/compatibility.md exempts.
+var unstableRoutine = regexp.MustCompile(`^(\w*setting\w*|\w+_(values|changes?|role_and_path|locks)|change_lock|unlock|end_shared_reads)\b`)
+
 func TestUpgradeFromEveryReleasedVersion(t *testing.T) {
 	for version := 1; version <= pgschema.Current.Version(); version++ {
 		onBoth(t, func(d *database) {
 			current := d.source
 			d.source = schema.MustLoad(os.DirFS(fixture(either(d, "pgschema", "myschema"), version)))
 			must(d, d.setup())
-			released := d.signatures()
+			released := slices.DeleteFunc(d.signatures(), unstableRoutine.MatchString)
 			d.do(d.root, "INSERT INTO $.participant (name, incarnation, cluster_id, term) VALUES ('p', 'released', 'c1', 7)")
 
 			d.source = current

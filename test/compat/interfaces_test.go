@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -253,4 +255,30 @@ func TestHeaders(t *testing.T) {
 		}
 	}
 	keepsFacts(t, "headers.txt", facts)
+}
+
+// The unit tests of package statements parse or produce these vectors, so keeping them keeps SQL payloads compatible.
+func TestSQLPayloads(t *testing.T) {
+	paths, err := filepath.Glob(root + "participant/internal/statements/testdata/*.json")
+	must(t, err)
+
+	var facts []string
+	for _, path := range paths {
+		facts = append(facts, lines(read(t, path))...)
+	}
+	keepsFacts(t, "sql.txt", facts)
+}
+
+// Clients compare the reason and the action of an error, which are plain strings in the schemas. Their values are read
+// from the part of the error reference that is generated from the source.
+func TestErrorNames(t *testing.T) {
+	_, section, _ := strings.Cut(string(read(t, root+"docs/reference/errors.md")), "\n## Cluster errors\n")
+
+	var facts []string
+	for kind, pattern := range map[string]string{"action": `(?m)^### (\w+)$`, "reason": "(?m)^\\| `(\\w+)` "} {
+		for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(section, -1) {
+			facts = append(facts, kind+" "+match[1])
+		}
+	}
+	keepsFacts(t, "errors.txt", facts)
 }

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"reflect"
 	"strings"
 	"testing"
@@ -13,8 +14,18 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// vector returns an example of the stable JSON format. Once it is released, test/compat keeps it from changing.
+func vector(t *testing.T, name string) string {
+	t.Helper()
+	text, err := os.ReadFile("testdata/" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.TrimSpace(string(text))
+}
+
 func TestParse(t *testing.T) {
-	got, err := Parse([]byte(` {"statements": [{"rows": 1, "sql": "update a set b = $1", "args": ["x", -9223372036854775808, 18446744073709551615, {"base64": "AP8="}, {"base64": ""}, true, null, "\u0000"]}, {"sql": "SELECT 1", "args": []}]} `))
+	got, err := Parse([]byte(" " + vector(t, "payload.json") + " "))
 	one := int64(1)
 	want := []Statement{
 		{SQL: "update a set b = $1", Args: []Arg{{"x"}, {int64(-1 << 63)}, {uint64(1<<64 - 1)}, {[]byte{0, 255}}, {[]byte{}}, {true}, {nil}, {"\x00"}}, Rows: &one},
@@ -114,8 +125,7 @@ func TestResults(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := r.Encode()
-	want := `{"results":[{"statement":0,"columns":["id","a \"b\" <c>"],"rows":[[-9223372036854775808,"x\n<席>\""],[18446744073709551615,null]]},` +
-		`{"statement":2,"columns":[],"rows":[[true,{"base64":"AP8="},"1.50"]]}]}`
+	want := vector(t, "result.json")
 	if err != nil || string(got) != want || !json.Valid(got) {
 		t.Errorf("%s, %v", got, err)
 	}
