@@ -133,17 +133,18 @@ func TestAffectedParts(t *testing.T) {
 		t.Fatal(err)
 	}
 	const commitFiles = `git init -q; mkdir -p fsm test/failover
-		echo '"../pages/protocol.md"' >fsm/a_test.go; echo '"backup" + ".md"' >test/failover/a_test.go
+		echo '"../pages/protocol.md"' >fsm/a_test.go; echo '"pages/" + "backup" + ".md"' >test/failover/a_test.go
 		git add .; git commit -q -m base
 		for file in $FILES; do mkdir -p "$(dirname $file)"; touch $file; done
 		git add .; git commit -q --allow-empty -m change`
 
 	for files, want := range map[string]string{
 		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-databases test-java",
-		"sdk/go/doc.go":                        "test test-databases test-go lint race",
+		"sdk/go/doc.go":                        "every part",
 		"sdk/java/pom.xml sdk/python/Makefile": "every part",
 		"sdk/java/pom.xml test/sdk/java.go":    "every part",
 		"CHANGELOG.md pages/unread.md":         "test-arch",
+		"other/backup.md":                      "test-arch",
 		"pages/protocol.md":                    "test test-arch",
 		"pages/backup.md":                      "test-arch test-databases",
 		"pages/unread.md fsm/run.go":           "every part",
