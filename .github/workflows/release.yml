@@ -180,7 +180,9 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
 
+  # The site tells readers which version to install, so a candidate replaces it only until there is a stable release.
   site:
+    if: ${{ !contains(github.ref_name, '-rc.') || startsWith(github.ref_name, 'v0.1.0-') }}
     needs: maven-validation
     runs-on: ubuntu-latest
     timeout-minutes: 10

@@ -90,6 +90,7 @@ func prepareRelease(t *testing.T, machine terminal) *installation {
 	forwardPort(t, machineIP+":5432", r.servers.Replace("postgres:5432"))
 	forwardPort(t, machineIP+":3306", r.servers.Replace("mariadb:3306"))
 	r.shell(r.page("files") + oneMachine)
+	r.setImage("0.1.0") // the page names the latest release, which the test's registry does not have
 	r.servers.setUp(t, r.dir)
 
 	t.Cleanup(func() {
