@@ -53,7 +53,7 @@ func (n *Node) collectReplica(gauge coordinator.GaugeFunc) {
 	gauge("raft_applied_index", "Index of the last command applied.", float64(st.AppliedIndex))
 	gauge("raft_snapshot_index", "Index of the last snapshot.", float64(st.SnapshotIndex))
 	gauge("raft_last_contact_seconds", "Time since this follower last heard from a leader; 0 at the leader, -1 before the first contact.", contact)
-	gauge("raft_queue_commands", "Commands that wait for a log entry.", float64(st.QueuedCommands))
+	gauge("raft_queue_commands", "Commands waiting to be appended to the log.", float64(st.QueuedCommands))
 	gauge("raft_voters", "Voting members of the cluster, according to this node's log.", float64(len(st.Voters())))
 	gauge("cluster_info", "Always 1. The labels identify the node and its cluster.", 1, "cluster_id", st.ClusterID, "node_id", st.NodeID)
 	if n.Leads() {
@@ -90,8 +90,8 @@ func (n *Node) collectState(gauge coordinator.GaugeFunc) {
 	})
 	gauge("state_unfinished", "Unfinished transactions in the replicated state.", float64(live))
 	gauge("state_finished", "Finished transactions whose full record is retained.", float64(finished))
-	gauge("state_outcomes", "Older finished transactions of which only the id and outcome are retained, and refusals of runs.", float64(outcomes))
-	gauge("state_needs_operator", "Transactions that wait for an operator.", float64(manual))
+	gauge("state_outcomes", "Records that keep only an id and an outcome. They cover older finished transactions and refused runs.", float64(outcomes))
+	gauge("state_needs_operator", "Transactions waiting for an operator.", float64(manual))
 	for state, n := range registered {
 		gauge("registry_participants", "Participants in the registry, by state.", float64(n), "state", state.String())
 	}

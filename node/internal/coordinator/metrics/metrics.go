@@ -65,22 +65,22 @@ func New(registry prometheus.Registerer) *Leader {
 		Transactions: counters("transactions_total", "Transactions decided by this node as leader. The reason is set only for ABORT.", "outcome", "reason"),
 		Decided:      seconds("transaction_duration_seconds", "Time from Submit at the leader until the decision is applied.", "outcome"),
 		Completed:    seconds("transaction_completed_seconds", "Time from Submit at the leader until every branch has applied the decision.", "outcome"),
-		Phases: seconds("phase_duration_seconds", "Duration of each transaction phase at the leader: begin until its Begin is applied, "+
-			"prepare until the votes suffice, decide until the decision is applied, complete until every branch acknowledged.", "phase"),
+		Phases: seconds("phase_duration_seconds", "Duration of each transaction phase at the leader: 'begin' ends when the first log entry is applied, "+
+			"'prepare' when the votes determine the outcome, 'decide' when the decision is applied, and 'complete' when every branch has acknowledged it.", "phase"),
 		Votes:      counters("votes_total", "Votes received from participants.", "participant", "vote"),
 		Retries:    counters("branch_retries_total", "Failed calls to branches. Each is retried.", "participant", "op"),
 		Heuristics: counters("heuristic_total", "Branches found committed or rolled back by hand.", "participant", "settled"),
 		Rejected: counters("admission_rejected_total",
 			"Rejected Submits. Reasons: load (a limit of the leader), participant (too many undelivered branches), disk (free space below the reserve).", "reason"),
-		Applications: counters("application_branches_total", "Application branches of the transactions that this node decided as leader.", "participant"),
+		Applications: counters("application_branches_total", "Branches prepared by applications, in transactions that this node decided as leader.", "participant"),
 		Unlisted: counters("unlisted_branches_total",
-			"Application branches that this node as leader has had rolled back, because their run had committed without their receipt. "+
-				"A failed call causes that, and so does a copied transaction header.", "participant"),
+			"Prepared branches rolled back on this leader's instruction, because the caller committed without listing their receipts. "+
+				"The cause is a failed call or a copied transaction header.", "participant"),
 		Refusals: counters("runs_refused_total",
-			"Refusals of runs that this node proposed as leader. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
+			"Runs that this node, as leader, proposed to refuse so that they can never commit. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
 		Pauses: counters("pauses_total", "Pauses of commits at this node as leader. Results: resumed, refused (before it held commits back), "+
 			"expired (at its limit), failed.", "result"),
-		Paused:         seconds("pause_duration_seconds", "Time for which a pause has held commits back.", "result"),
+		Paused:         seconds("pause_duration_seconds", "How long each pause delayed commits.", "result"),
 		PointAt:        gauge("restore_point_timestamp_seconds", "Unix time of the last restore point that this node has created as leader, or 0."),
 		Restarts:       counter("restarts_total", "Transaction restarts caused by lock conflicts."),
 		Leaderships:    counter("leaderships_total", "Times this node has become leader since it started."),
@@ -90,7 +90,7 @@ func New(registry prometheus.Registerer) *Leader {
 		ResumedOpen:    gauge("resumed_transactions_open", "Resumed transactions that are still unfinished."),
 		ResumedSettled: gauge("resumed_settled_seconds", "Time from the start of the last leadership until all transactions that it took over were finished."),
 		IDsShort: gauge("id_protection_shortened_seconds",
-			"At the leader: how much earlier than --retention transaction ids are forgotten because --retention-outcomes is exceeded."),
+			"At the leader: how far the actual retention of transaction ids falls short of --retention. Ids expire early when their number exceeds --retention-outcomes."),
 	}
 	startAtZero(m.Decided.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
 	startAtZero(m.Completed.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
