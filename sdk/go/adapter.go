@@ -91,13 +91,13 @@ func (in *IncomingRequest) Close() {
 	in.incoming.Close()
 }
 
-// WatchHandler lets an adapter report handler failures that [Service.Middleware] cannot see. Some frameworks keep a
-// successful status when a handler fails after writing it. The concordatgin and concordatecho modules use this
-// function.
+// WatchHandler lets an adapter report handler failures that [Service.Middleware] cannot see. In some frameworks, a
+// handler can write a success status and then fail without changing that status. The concordatgin and concordatecho
+// modules use this function.
 //
 // Call it with the request's context before the handler runs, and call the returned function after an error or panic.
-// The request then rolls back regardless of its status. Outside a transaction, failed does nothing. See
-// [IncomingRequest.Matched] for the pattern.
+// The request then rolls back regardless of its status. Outside a transaction, the returned function does nothing. The
+// pattern argument is the same as for [IncomingRequest.Matched].
 //
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {
@@ -157,8 +157,8 @@ type Try struct {
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type Reply struct {
 	// Status is the HTTP status, or 0 if there was no response. An RPC adapter must preserve the statuses listed in
-	// [Answer], and may use 500 for all other errors. After 0, 502, 503 or 504, a rollback is reported to the cluster
-	// as an outage.
+	// [Answer], and may use 500 for all other errors. If the run rolls back after status 0, 502, 503 or 504, the cause
+	// is reported to the cluster as an outage.
 	Status int
 	// Receipts contains all values of [ReceiptsHeader].
 	Receipts []string

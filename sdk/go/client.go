@@ -21,11 +21,11 @@ type Config struct {
 	// Token is a bearer token to use instead of a certificate (CONCORDAT_TOKEN, unless Credentials is set here).
 	Token string
 	// CA is the path of a PEM file of trusted CAs (CONCORDAT_CA). It defaults to the CAs in the credentials, or else
-	// the system's.
+	// the system's trust store.
 	CA string
 	// SigningKeys are the secrets shared by callers and services (CONCORDAT_SIGNING_KEYS, separated by commas). Each
 	// key must be at least 32 printable ASCII characters. Calls are signed with the first key. Without a key, a run can
-	// use only its own pools.
+	// use its own pools but cannot call services.
 	SigningKeys []string
 	// Tracer records a span for each transaction, and propagates it to services and nodes. It may be nil.
 	Tracer Tracer
@@ -102,7 +102,7 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 // Repeating a call with the same payloads and the same [WithID] returns the original outcome.
 //
 // Calling Submit inside a run is an error, because it would commit independently of the run. Use [AddBranch] instead,
-// or an [Outside] context if that is what you intend.
+// or an [Outside] context if you want an independent commit.
 func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Option) (Result, error) {
 	switch {
 	case request.From(ctx) != nil:
@@ -126,7 +126,7 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 // [ErrUnknownOutcome] while it is undecided, and [ErrNotFound] if the cluster does not know the id. Any other error
 // explains why the cluster did not answer by ctx's deadline, or within 30 s if there is none.
 //
-// The cluster does not log runs that rolled back before requesting a commit, only read, or committed in one phase.
+// The cluster does not log read-only runs, one-phase commits, or runs that rolled back before requesting a commit.
 func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 	return public(c.caller.Get(ctx, id))
 }

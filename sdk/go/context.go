@@ -35,16 +35,16 @@ func SetRollbackOnly(ctx context.Context) error {
 	return r.SetRollbackOnly("the application called SetRollbackOnly", nil)
 }
 
-// Independent declares that the handler neither reads nor changes data written by the run's other calls, for example
-// when there is one call per order item. Each call then becomes a separate branch instead of failing with
-// [ErrSecondCall]. A caller that shares a database with a service must call it too. To declare a whole route
+// Independent declares that the handler neither reads nor changes data written by the run's other calls, as when each
+// call handles a different order item. Each call then becomes a separate branch instead of failing with
+// [ErrSecondCall]. A caller that shares a database with a service must call Independent too. To declare a whole route
 // independent, use [Route.Independent].
 //
-// Independent calls cannot see each other's writes, wait for each other's locks, and can lose updates. [WithHold]
+// Independent calls block on each other's locks, cannot see each other's writes, and can lose updates. [WithHold]
 // avoids these risks.
 //
-// Independent returns an error after the request's first statement, and fails with [ErrRollbackOnly] in a serializable
-// transaction. It does nothing outside a run.
+// Independent returns an error if called after the request's first statement, and fails with [ErrRollbackOnly] in a
+// serializable transaction. It does nothing outside a run.
 func Independent(ctx context.Context) error {
 	if r := request.From(ctx); r != nil {
 		return r.Branches.Independent()
@@ -53,8 +53,8 @@ func Independent(ctx context.Context) error {
 }
 
 // Outside returns a context for work that is not part of the run. Its statements use another connection and commit on
-// their own, and its calls carry no transaction header. Wrapped pools always accept this context. It is cancelled with
-// ctx, so add [context.WithoutCancel] for work that outlives the request.
+// their own, and its calls carry no transaction header. Wrapped pools always accept this context. It is cancelled when
+// ctx is, so add [context.WithoutCancel] for work that outlives the request.
 //
 // The work cannot see the request's uncommitted rows. If a background job needs those rows, start it from [AfterCommit]
 // or from a database-backed job queue. Only the queue survives a crash.
@@ -69,10 +69,11 @@ func Outside(ctx context.Context) context.Context { return request.Outside(ctx) 
 // callbacks are skipped. Put work that must not be lost in a database-backed job queue; see docs/guides/job-queues.md.
 //
 // In a caller, callbacks run before [Client.Transaction] returns. In a service, they run on a separate goroutine after
-// the response. The request must use a wrapped pool, because the service learns the outcome from its database.
+// the response. A service's handler must use a wrapped pool, because the service learns the outcome from its database.
 //
 // Outside a run, AfterCommit calls f immediately, because a context does not identify the enclosing database
-// transaction. In code that also serves ordinary requests, call it after that transaction's Commit.
+// transaction. In code that also serves ordinary requests, call AfterCommit only after the database transaction has
+// committed.
 func AfterCommit(ctx context.Context, f func(context.Context)) error {
 	if r := request.From(ctx); r != nil {
 		return r.Effects.AfterCommit(bindCallback(ctx, f))
@@ -101,8 +102,8 @@ func bindCallback(ctx context.Context, f func(context.Context)) func() {
 	return func() { f(Outside(context.WithoutCancel(ctx))) }
 }
 
-// AddBranch adds a payload to the run, which its participant prepares when the run commits. This is how a key-value
-// store or TCC service takes part.
+// AddBranch adds a payload to the run. The named participant prepares the payload when the run commits. This is how a
+// key-value store or TCC service takes part.
 //
 // Only the function passed to [Client.Transaction] may call it, at most once per participant. It cannot be used for a
 // database in which the run already has a branch, or in a serializable transaction.

@@ -15,11 +15,11 @@ type DBOption func(*branch.Pool)
 // By default, a pool is strict, and rejects them. On a lenient pool they commit on their own, as they did before the
 // pool was wrapped.
 //
-// Use this option while migrating an existing application. The pool logs each call site that a strict pool would
-// reject, once, with the standard logger. Remove the option when you have fixed them.
+// Use this option while migrating an existing application. The pool uses the standard logger to warn once about each
+// call site that a strict pool would reject. Remove the option when you have fixed those call sites.
 //
-// A lenient pool still rejects such a statement on the goroutine where [Service.Middleware] or [Client.Transaction]
-// began the transaction's work. On other goroutines, the statement commits outside the transaction and is only logged.
+// A lenient pool still rejects these statements on the goroutine where [Service.Middleware] or [Client.Transaction]
+// began the transaction's work. On other goroutines, they commit outside the transaction and are only logged.
 // This affects the entire handler if an inner middleware runs it on a new goroutine, as [net/http.TimeoutHandler] does,
 // so install such middleware outside Service.Middleware.
 func Lenient() DBOption { return func(p *branch.Pool) { p.Lenient = true } }
@@ -38,18 +38,18 @@ func TenantFrom(tenant func(context.Context) string) DBOption {
 // must be 1 to 64 characters from [a-z0-9-], or wrapping the pool panics.
 func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Participant = name } }
 
-// WrapDB returns a pool whose statements take part in the run in their context. Outside a run, it behaves like db.
+// WrapDB returns a pool whose statements join the run carried by their context. Outside a run, it behaves like db.
 //
 // The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
 // WrapDB panics if it recognizes the driver of another database, such as SQLite, unless a test has called
 // [NewTestClient]. Other unsupported drivers, including those whose error codes cannot be read, are rejected on their
 // first use in a run.
 //
-// Unless you pass [Lenient], the pool is strict: a statement that has lost its context fails with [ErrNoTransaction]
-// instead of committing outside the transaction. A strict pool accepts contexts from a run, from any request behind
-// [Service.Middleware], from an [AfterCommit] callback, and from [Outside]. While a handler is inside
-// [Client.Transaction], it must use the function's context instead of its own. Ping, Prepare and SELECT VERSION() are
-// always allowed, and migrations can keep using db directly.
+// Unless you pass [Lenient], the pool is strict: a statement with an unrelated context, such as context.Background,
+// fails with [ErrNoTransaction] instead of committing outside the transaction. A strict pool accepts contexts from a
+// run, from any request behind [Service.Middleware], from an [AfterCommit] callback, and from [Outside]. While a
+// handler is inside [Client.Transaction], it must use the context passed to the transaction function, not the
+// request's. Ping, Prepare and SELECT VERSION() are always allowed, and migrations can keep using db directly.
 //
 // Inside a run, a request's statements share one connection and one database transaction, and execute one at a time.
 // BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while earlier rows
@@ -71,7 +71,8 @@ func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 // as needed for pgx's CopyFrom. Inside a run, this is the branch's connection. f must not end a transaction or use a
 // wrapped pool.
 //
-// The library cannot see whether f sets a tenant or role, so it fails the run if other work could inherit one:
+// The library cannot see whether f sets a tenant or role, so it fails the run in the following cases, where other work
+// could inherit that setting:
 //
 //   - A statement runs on another connection from the same pool before c is closed.
 //   - A later call uses the same database in a transaction with [WithHold].

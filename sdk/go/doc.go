@@ -12,7 +12,8 @@
 //	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
 //	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.1.0
 //
-// This command runs a cluster and an agent for each database, and prints the variables that callers and services read:
+// This command runs a cluster and an agent for each database, and prints the environment variables that configure
+// callers and services:
 //
 //	concordat dev --postgres orders=postgres://localhost/orders --mysql stock='root@/stock'
 //
@@ -40,8 +41,8 @@
 // db.WithContext(ctx) or sqlc's queries. A statement without that context would commit outside the transaction. The
 // pool is therefore strict: such a statement fails with [ErrNoTransaction], even in an ordinary request.
 //
-// A background job cannot see its request's rows before the commit. Start it from [AfterCommit] or from a
-// database-backed job queue; only the queue survives a crash. For work that needs none of those rows, such as a
+// A background job cannot see the rows that a request wrote until they commit. Start the job from [AfterCommit] or from
+// a database-backed job queue; only the queue survives a crash. For work that does not depend on those rows, such as a
 // migration, mark the context with [Outside] or use the original pool.
 //
 // In an existing application, start with the [Lenient] option. A strict pool would break requests and jobs that pass no
@@ -77,8 +78,9 @@
 //
 // # Calling one service twice
 //
-// By default, each call is prepared when it returns. A second call could not see the first call's writes, so it fails
-// with [ErrSecondCall]. With [WithHold], the service keeps its database transaction open between calls:
+// By default, a service prepares its work at the end of each call. A second call would be unable to see the first
+// call's writes, so it fails with [ErrSecondCall]. With [WithHold], the service keeps its database transaction open
+// between calls:
 //
 //	_, err := client.Transaction(ctx, func(ctx context.Context) error {
 //		id, err := orders.Create(ctx)
@@ -111,7 +113,7 @@
 // after the transaction.
 //
 // After [ErrUnknownOutcome], the transaction may have committed. Look up the outcome with [Client.Get]. If you passed
-// an idempotency key to [WithID], you can also repeat the call with the same key.
+// an idempotency key to [WithID], you can also call Transaction again with the same key.
 //
 // To see why a transaction rolled back, search for its name in the console or in 'concordat tx list'; see [WithName].
 //
@@ -126,8 +128,9 @@
 // [ErrConflict], while a waiting query proceeds. That query sees the open transaction's uncommitted writes, as does any
 // query on the transaction's own goroutine.
 //
-// In PostgreSQL, each write outside a local transaction also gets a savepoint. Large numbers of these slow down other
-// sessions, so the library logs a warning at the 64th. If you write in a loop, wrap the loop in one local transaction.
+// In PostgreSQL, each write outside a local transaction also gets a savepoint. Too many savepoints slow down other
+// sessions, so the library logs a warning when the count reaches 64. If you write in a loop, wrap the loop in one local
+// transaction.
 //
 // Savepoints cannot emulate everything. The following fail the run with [ErrRollbackOnly] and an explanation:
 //
@@ -146,14 +149,14 @@
 // A request acquires one connection per pool, using the context of its first statement. A connector or driver hook that
 // selects a database or tenant from the context therefore runs only once per request, or once per hold. Declare such a
 // hook with [TenantFrom], so that the run fails if a later statement's context names a different tenant. The library
-// cannot inspect a connector, so without the declaration, that statement would run as the first tenant. To use several
-// tenants, select each with SET LOCAL instead.
+// cannot detect these hooks on its own, so without the declaration, that statement would run as the first tenant. To
+// use several tenants, select each with SET LOCAL instead.
 //
 // # Unit tests
 //
 // [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry, it runs each function
-// twice to expose side effects that a retry would repeat. Call it before you create a service without a key, or wrap an
-// SQLite pool:
+// twice to expose side effects that a retry would repeat. Call NewTestClient before you wrap an SQLite pool or create a
+// service that has no signing key:
 //
 //	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
 //	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {
@@ -179,14 +182,14 @@
 //
 // # Frameworks
 //
-// The library needs Go 1.23, concordatotel 1.25, and concordatgrpc 1.26. It is tested with these:
+// The library needs Go 1.23, concordatotel 1.25, and concordatgrpc 1.26. The following frameworks are tested:
 //
 //	framework            version  what to add
 //	net/http             Go 1.26  Service.Middleware, Transport
-//	gin                  1.12     Service.Middleware, the module concordatgin
+//	gin                  1.13     Service.Middleware, the module concordatgin
 //	Echo                 4.16     Service.Middleware, the module concordatecho
 //	connect-go           1.21     Service.Middleware, Transport; unary calls
-//	grpc-go              1.85     the module concordatgrpc; unary calls
+//	grpc-go              1.86     the module concordatgrpc; unary calls
 //	GORM                 1.31     WrapDB
 //	sqlc                          WrapDB, or the module concordatpgx
 //	pgx                  5.12     WrapDB, or the module concordatpgx for pgxpool
@@ -194,12 +197,13 @@
 //	go-sql-driver/mysql  1.10     WrapDB
 //	OpenTelemetry        1.45     the module concordatotel
 //
-// Those modules are in the subdirectories of this one; add them to go.mod in the same way.
-// With gin or Echo, add the module's ReportErrors, or no request can commit in a transaction.
-// With gin, pass c.Request.Context() to statements, not c. Echo 5 and Fiber are not supported.
+// The adapter modules are in subdirectories of this module; add them to go.mod as shown under Start. With gin or Echo,
+// you must install the adapter's ReportErrors middleware so that the library can see handler errors. Without it, no
+// transactional request can commit. With gin, pass c.Request.Context() to statements, not c. Echo 5 and Fiber are not
+// supported.
 //
-// An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
-// That API for adapters is unstable: it may change in any release.
+// An adapter for another framework needs only [Service.Join], [Call] and [InTransaction].
+// This adapter API is unstable: it may change in any release.
 //
 // # Patches and guesses
 //
@@ -209,11 +213,14 @@
 //     can wait for an open transaction, whether a callback belongs to a transaction that rolls back, and whether a call
 //     or a statement on a [Lenient] pool has lost its context.
 //   - A [Lenient] pool identifies a call site by the stack frames that belong to the main module.
-//   - If no adapter watches a request, it searches the call stack for gin and Echo, and refuses to commit if it finds
-//     them. It also recognizes Echo's response type by its methods, but only to choose between two errors.
-//   - The gin adapter recognizes gin's recovery middleware by name, and refuses a request if it is installed too late.
-//   - When a redirect's body is closed, it searches the call stack for http.Client.Do. This detects a redirect that the
-//     client has rejected, after which the service's writes must not commit.
-//   - It assumes that pgx and lib/pq errors expose a SQLSTATE, and tests other drivers by provoking one harmless error.
+//   - To detect a missing ReportErrors, the library searches the call stack for gin and Echo, and refuses to commit if
+//     it finds either without its adapter. It also recognizes Echo's response type by its methods, but only to choose
+//     which error to report.
+//   - The gin adapter recognizes gin's recovery middleware by name. If that middleware is installed after ReportErrors,
+//     it would hide panics from the adapter, so transactional requests cannot commit.
+//   - When a redirect's body is closed, the library searches the call stack for http.Client.Do to detect whether the
+//     client rejected the redirect. The application then sees an error, so the service's writes must not commit.
+//   - The library assumes that pgx and lib/pq errors expose a SQLSTATE, and tests other drivers by provoking one
+//     harmless error.
 //   - Without [WithName], a transaction is named after its function. This affects only reports and lock timeouts.
 package concordat

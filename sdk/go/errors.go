@@ -15,8 +15,8 @@ var (
 	// ErrSecondCall means that two calls used the same database in separate database transactions. If both went to one
 	// service, see [WithHold]. If two services, or a service and the caller, share a database, see [Route.Independent].
 	ErrSecondCall = wire.ErrSecondCall
-	// ErrMissingReceipt means that a call succeeded without receipts, so the service may have committed its work
-	// outside the transaction.
+	// ErrMissingReceipt means that a call succeeded but returned no receipts, so the service may have committed its
+	// work outside the transaction.
 	ErrMissingReceipt = wire.ErrMissingReceipt
 	// ErrRollbackOnly means that the run cannot commit for some other reason, which the message explains.
 	ErrRollbackOnly = wire.ErrRollbackOnly

@@ -8,20 +8,20 @@ import (
 
 // Middleware lets the routes in [ServiceConfig] take part in their callers' transactions. Wrap your router with it, or
 // pass it to Echo's WrapMiddleware. A request without a transaction can use wrapped pools as usual, and its work
-// commits on its own. If a transaction cannot be verified or targets an unlisted route, the response is 403 and the
-// handler does not run.
+// commits on its own. If a request has a transaction header, but the header cannot be verified or the route is not
+// listed, the response is 403 and the handler does not run.
 //
 // [TransactionHeader] is hidden from handlers, and transactional responses carry "Cache-Control: no-store".
 //
-// In a transaction, the middleware buffers the response until the handler returns. If the status is below 400 and any
-// grpc-status is 0, it prepares the handler's work and adds the receipts. Otherwise it rolls back, as it also does
-// after a panic, cancellation or timeout. If the work cannot commit, a successful response is replaced with status 409
-// or 500. A handler that reports failure in any other way must call [SetRollbackOnly]. gin and Echo also need the
+// In a transaction, the middleware buffers the response until the handler returns. If the status is below 400 and
+// grpc-status is 0 or absent, it prepares the handler's work and adds the receipts. Otherwise it rolls back, as it also
+// does after a panic, cancellation or timeout. If the work cannot commit, a successful response is replaced with status
+// 409 or 500. A handler that reports failure in any other way must call [SetRollbackOnly]. gin and Echo also need the
 // concordatgin or concordatecho module.
 //
-// A transaction that uses [WithHold] ends with an OPTIONS request to the URL of its first call, which the middleware
-// answers itself. Install it ahead of anything that answers or rejects OPTIONS, such as the router, CORS and
-// authentication.
+// A transaction that uses [WithHold] ends by sending an OPTIONS request to the URL of its first call to the service.
+// The middleware answers that request, so install the middleware ahead of anything that answers or rejects OPTIONS,
+// such as the router, CORS and authentication.
 //
 // If a handler flushes or writes more than 1 MiB, its work is prepared at that point and later statements fail. A
 // handler in a transaction cannot hijack the connection.
@@ -39,8 +39,9 @@ func (s *Service) Middleware(next http.Handler) http.Handler {
 // With [WithHold], request bodies are buffered in memory, because a call may have to try several replicas.
 //
 // A call can also fail after the service has succeeded, if the body is truncated or CheckRedirect rejects a redirect.
-// If that service wrote anything, return the error. Continuing would commit those writes, so the run fails with
-// [ErrRollbackOnly]. It is fine to leave a body unread, or to stop at a redirect with [http.ErrUseLastResponse].
+// If that service wrote anything, your code must return the error. If it continues instead, the failed call's writes
+// would be committed; to prevent that, the run fails with [ErrRollbackOnly]. It is fine to leave a body unread, or to
+// stop at a redirect with [http.ErrUseLastResponse].
 func Transport(base http.RoundTripper) http.RoundTripper {
 	return nethttp.Transport(base)
 }

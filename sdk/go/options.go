@@ -34,9 +34,9 @@ func WithMaxRetries(n int) Option { return func(o *caller.Options) { o.MaxRetrie
 
 // WithName names this kind of transaction in 'concordat tx list', the console and traces. Do not include user data.
 //
-// After a lock timeout, the client assumes for 10 s that transactions with this name tend to deadlock, and retries them
-// quickly instead of letting them wait. The name defaults to the function's name, so set it explicitly if a shared
-// wrapper passes the same function literal for different kinds of work.
+// After a lock timeout, the client assumes for 10 s that transactions with this name tend to deadlock, and gives them a
+// short lock timeout so that they retry sooner. The name defaults to the function's name, so set it explicitly if a
+// shared wrapper passes the same function literal for different kinds of work.
 func WithName(name string) Option { return func(o *caller.Options) { o.Name = name } }
 
 // WithIsolation sets the isolation level in the caller's own databases. By default, the first statement or BeginTx
@@ -49,7 +49,7 @@ func WithName(name string) Option { return func(o *caller.Options) { o.Name = na
 //
 // A serializable transaction needs [WithHold] to continue after a failed call, or to reach one database in two calls.
 // [AddBranch], [Independent] and read replicas fail with [ErrRollbackOnly], as does a nested Transaction that requests
-// this level inside a weaker one. See docs/guides/isolation.md for the guarantees.
+// this level when the outer transaction is not serializable. See docs/guides/isolation.md for the guarantees.
 func WithIsolation(level sql.IsolationLevel) Option {
 	return func(o *caller.Options) { o.Isolation = branch.LevelName(level) }
 }
@@ -63,7 +63,7 @@ func WithIsolation(level sql.IsolationLevel) Option {
 func WithHold() Option { return func(o *caller.Options) { o.Hold = true } }
 
 // WithOnePhaseCommit allows a run that used only one wrapped pool to commit directly, skipping the prepare and the
-// cluster. This is about twice as fast. A run still uses two-phase commit if it started a call, added a payload, is
+// cluster. This is about twice as fast. A run still uses two-phase commit if it calls a service, adds a payload, is
 // serializable, or uses [WithID]. [Result.OnePhase] reports which protocol was used.
 //
 // A one-phase commit is an ordinary database commit, of which the cluster keeps no record. As a result:

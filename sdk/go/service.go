@@ -16,7 +16,7 @@ import (
 type Incoming int
 
 const (
-	// Accept joins a transaction whose header it can verify, and also serves requests without one.
+	// Accept joins the transaction if the request has a valid header, and also serves requests without a transaction.
 	Accept Incoming = iota + 1
 	// Require is like Accept, but rejects requests without a transaction with status 400.
 	Require
@@ -32,8 +32,10 @@ type Route struct {
 	// Isolation is the isolation level for requests in a transaction. By default, the first statement or BeginTx
 	// determines the level, and requesting a stricter one later fails the run.
 	//
-	// Only a SERIALIZABLE route can join a serializable transaction; see [WithIsolation]. Ordinary requests keep their
-	// usual level, so in PostgreSQL, first move all code that writes the route's tables to SERIALIZABLE.
+	// Only a SERIALIZABLE route can join a serializable transaction; see [WithIsolation]. Requests outside a
+	// transaction keep their usual level. PostgreSQL detects serialization conflicts only among SERIALIZABLE
+	// transactions, so before you declare that level there, switch all code that writes to the route's tables to
+	// SERIALIZABLE.
 	Isolation sql.IsolationLevel
 	// MaxTimeout caps the run's timeout. The handler must return and the caller must commit within this time, or the
 	// work is rolled back. In contrast, a context deadline limits only the handler.

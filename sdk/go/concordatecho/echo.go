@@ -11,15 +11,17 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// ReportErrors makes e roll back a request whose handler returns an error or panics. Echo keeps a successful status
-// when a handler fails after writing it, so Concordat's middleware cannot detect such failures by itself.
+// ReportErrors makes e roll back a request whose handler returns an error or panics. If a handler writes a success
+// status and then fails, Echo leaves the status unchanged, so Concordat's middleware cannot detect such failures by
+// itself.
 //
 // ReportErrors adds a middleware and wraps e.HTTPErrorHandler. Call it after you have added your own middleware and set
-// that handler.
+// e.HTTPErrorHandler.
 func ReportErrors(e *echo.Echo) {
 	e.Use(watch)
 
-	// An inner recovery middleware, such as a group's, passes a panic to the error handler and returns nil.
+	// An inner recovery middleware, such as one on a route group, passes a panic to the error handler and returns nil.
+	// That hides the panic from watch, so report failures from the error handler too.
 	handleError := e.HTTPErrorHandler
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
 		failed := concordat.WatchHandler(c.Request().Context(), c.Path())

@@ -16,8 +16,8 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// ReportErrors is a middleware that rolls back a request after a panic or c.Error. gin keeps a successful status when a
-// handler fails after writing it, so Concordat's middleware cannot detect such failures by itself.
+// ReportErrors is a middleware that rolls back a request after a panic or c.Error. If a handler writes a success status
+// and then fails, gin leaves the status unchanged, so Concordat's middleware cannot detect such failures by itself.
 //
 // Add it before the routes and after the recovery middleware, which would otherwise hide panics from it. If one of
 // gin's recovery middlewares comes later, transactional requests cannot commit. A custom recovery middleware that comes
@@ -47,7 +47,7 @@ func ReportErrors(c *gin.Context) {
 }
 
 // recoveryFollows reports whether one of gin's recovery middlewares follows the last ReportErrors in a handler chain.
-// They are all closures created by gin.CustomRecoveryWithWriter.
+// It recognizes them by name, since they are all closures created by gin.CustomRecoveryWithWriter.
 func recoveryFollows(handlers []string) (follows bool) {
 	adapterSeen := false
 	for _, name := range handlers {

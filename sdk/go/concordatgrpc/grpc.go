@@ -45,7 +45,8 @@ var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cann
 //
 // The interceptors fail a call with:
 //
-//   - ABORTED if the handler succeeded despite a conflict or a second call.
+//   - ABORTED if the handler succeeded despite a conflict, or despite an attempt to open a second branch in a database
+//     that the run has already used.
 //   - INTERNAL if the handler succeeded, but its work cannot commit for another reason.
 //   - PERMISSION_DENIED if the service refuses the transaction.
 //   - INVALID_ARGUMENT if the route requires a transaction and the call carries none.
@@ -55,9 +56,9 @@ func ServerOptions(service *concordat.Service) []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.serve), grpc.ChainStreamInterceptor(s.serveStream)}
 }
 
-// Register adds the /concordat.Holds/End method, which transactions that use concordat.WithHold call to end their hold
-// in this service. The call is authorized by the transaction's signature, bypasses all interceptors, and runs no
-// application code.
+// Register adds the /concordat.Holds/End method. If a transaction uses concordat.WithHold, the library calls this
+// method to end the hold in this service. The call is authorized by the transaction's signature, bypasses all
+// interceptors, and runs no application code.
 func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	end := func(_ any, ctx context.Context, _ func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 		// Join handles a request to end a hold entirely by itself, and returns the answer. If there is no answer, the
@@ -74,7 +75,8 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	registrar.RegisterService(&grpc.ServiceDesc{ServiceName: holdsService, Methods: []grpc.MethodDesc{{MethodName: endMethod, Handler: end}}}, nil)
 }
 
-// DialOptions returns interceptors that propagate the run in a call's context and collect the receipts.
+// DialOptions returns interceptors that propagate the run from each call's context to the server, and collect the
+// receipts.
 //
 // The work of a failed call does not commit, and the run may continue. A call that succeeds without receipts returns
 // concordat.ErrMissingReceipt, so use a context from concordat.Outside for servers that do not take part.
@@ -116,7 +118,7 @@ func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 	return resp, err
 }
 
-// grpcCodes maps the HTTP statuses that have a specific meaning to the library to gRPC codes.
+// grpcCodes gives the gRPC code for each HTTP status that the library treats specially.
 var grpcCodes = map[int]codes.Code{
 	http.StatusOK:                  codes.OK,
 	http.StatusBadRequest:          codes.InvalidArgument,
@@ -283,7 +285,7 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 		return nil, errStream
 	}
 
-	// Do rejects the context of a run that has ended, and strips any transaction header copied into outside work.
+	// Call.Do rejects the context of a run that has ended, and strips any transaction header copied into outside work.
 	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
 		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
 		return concordat.Reply{}

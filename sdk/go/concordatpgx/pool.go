@@ -25,15 +25,16 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// A Pool executes each statement as part of the run in its context. Outside a run, it behaves like the wrapped pool.
+// A Pool executes each statement in the run that the statement's context carries. Outside a run, it behaves like the
+// wrapped pool.
 //
 // Inside a run, a request's statements share one connection and one database transaction, and execute one at a time. If
 // a statement starts while earlier rows are still open, those rows are buffered in memory. Batch results are always
 // buffered. If a statement's context is cancelled during execution, pgx closes the connection by default, and the
 // request cannot commit.
 //
-// By default, a Pool rejects a statement that has lost its request's context, because the statement would commit
-// outside the transaction; see concordat.WrapDB.
+// By default, a Pool rejects a statement whose context is not derived from its request's context, because the statement
+// would commit outside the transaction; see concordat.WrapDB.
 type Pool struct {
 	pool         *pgxpool.Pool
 	db           db
@@ -43,7 +44,7 @@ type Pool struct {
 // Wrap wraps a pool. Keep the original pool for Close, Ping and Stat.
 //
 // A PrepareConn or BeforeAcquire hook may select a tenant from the context, but it runs only once per request, or once
-// for all calls with concordat.WithHold. Wrap therefore panics if the pool has such a hook, unless you pass
+// per hold if the caller uses concordat.WithHold. Wrap therefore panics if the pool has such a hook, unless you pass
 // concordat.TenantFrom. If the hook does not depend on the context, give TenantFrom a function that returns "".
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	request.HasWrapped.Store(true)
@@ -188,8 +189,8 @@ type db struct {
 	closed    bool
 }
 
-// route returns the request that a statement belongs to, or nil. On a connection or transaction, the request was fixed
-// when it was opened, and does not depend on ctx.
+// route returns the request that a statement belongs to, or nil. A connection or transaction stays bound to the request
+// that opened it, regardless of ctx.
 func (d *db) route(ctx context.Context) (*request.Request, error) {
 	switch {
 	case d.closed:
@@ -198,7 +199,7 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 		return d.request, nil
 	case d.pinned:
 		// This connection or transaction was opened outside a run. A run's statement would commit on its own here, so
-		// RefuseRun returns an error if ctx belongs to one.
+		// RefuseRun returns an error if ctx belongs to a run.
 		return nil, request.RefuseRun(ctx)
 	}
 	return request.ForPool(ctx, d.pool)
@@ -298,7 +299,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	queries := batch.QueuedQueries
 
 	// Batch.BeginTx queues a BEGIN as the first statement, which must not reach the database. Begin a local transaction
-	// instead, run the rest of the batch in it, and make up the result of the BEGIN.
+	// instead, run the rest of the batch in it, and synthesize the result of the BEGIN.
 	if len(queries) > 0 && d.savepoint == nil {
 		if control, ok := sqltext.ParseControl(queries[0].SQL); ok && control.Begin {
 			if results.tx, err = d.begin(ctx, r, control.Mode); err != nil {
@@ -339,7 +340,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 
 // failedBatch is like pgx.FailedBatchResults, which older versions lack.
 //
-// If the batch would have begun a transaction, its Tx method returns a closed transaction rather than nil.
+// If the batch would have begun a transaction, the result's Tx method returns a closed transaction rather than nil.
 func failedBatch(batch *pgx.Batch, err error) pgx.BatchResults {
 	results := &batchResults{err: err}
 	if batch.Len() > 0 {

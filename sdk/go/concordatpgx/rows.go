@@ -51,8 +51,9 @@ func clone(values [][]byte) [][]byte {
 
 // finish closes the streaming rows, which frees the connection, and records the query's result.
 //
-// seen says whether an error is being returned to the application. A query can fail in rows that the application never
-// reads. The application then believes that the query succeeded, so an unseen error prevents the commit.
+// The seen argument indicates whether the query's error, if any, is being returned to the application. If the
+// application stops reading before it reaches the error, it believes that the query succeeded. An unseen error
+// therefore prevents the commit.
 func (r *rows) finish(seen bool) {
 	r.live.Close()
 	r.tag = r.live.CommandTag()
@@ -63,7 +64,8 @@ func (r *rows) finish(seen bool) {
 	}
 }
 
-// markSeen records that the application has reached the end of the buffered rows, and therefore any error after them.
+// markSeen records that the application has reached the end of the buffered rows, and has therefore seen any error that
+// follows them.
 func (r *rows) markSeen() {
 	if r.statement != nil {
 		r.statement.MarkSeen()
@@ -260,7 +262,7 @@ func (b *batchResults) Query() (pgx.Rows, error) {
 
 func (b *batchResults) QueryRow() pgx.Row { return row{b.next()} }
 
-// Close calls the callbacks of the results that have not been read.
+// Close invokes the callback for each unread result.
 func (b *batchResults) Close() error {
 	for len(b.rows) > 0 {
 		if callback := b.queries[0].Fn; callback == nil {

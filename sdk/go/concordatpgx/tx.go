@@ -42,8 +42,8 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 	inner := db{pool: d.pool, pinned: true, request: r, handle: handle, savepoint: savepoint, prepared: map[string]string{}}
 	t := &tx{db: inner, savepoints: new(int), release: handle.Release}
 	if d.pinned {
-		// On an acquired connection, direct statements join this transaction, and ending it does not release the
-		// connection.
+		// The application acquired this connection explicitly. Statements sent directly on it join the transaction, and
+		// ending the transaction does not release the connection.
 		d.savepoint = savepoint
 		t.release = func() { d.savepoint = nil }
 	}

@@ -5,8 +5,9 @@
 Put ``join_transaction`` last, so that it sees every retry made by other middleware. A request that passes its own
 ``middlewares`` must include it too.
 
-If the transaction uses the ``hold`` option, keep the session open until the transaction ends. Services then leave their
-database transactions open between calls, and the library uses the session to end each one with an OPTIONS request.
+If the transaction uses the ``hold`` option, keep the session open until the transaction ends. With that option,
+services leave their database transactions open between calls, and the library uses the session to end each one with an
+OPTIONS request.
 """
 
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable

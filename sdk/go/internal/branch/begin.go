@@ -65,8 +65,9 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		// No application statement has run yet, so these two errors can be retried transparently.
 		switch {
 		case hasState(err, stateListsSettings) && !b.TracksSettings:
-			// An administrator has listed settings that stored functions change, and begin_branch insists that the
-			// branch track them. Tracking costs extra statements, so a pool turns it on only after this error.
+			// An administrator has declared that stored functions change certain settings, so begin_branch requires the
+			// branch to save and restore them. This tracking costs extra statements, so a pool turns it on only after
+			// this error.
 			p.listsSettings.Store(true)
 		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
 		default:

@@ -49,7 +49,7 @@ type Branch struct {
 	Dialect *Dialect
 
 	// Packages localtx and hold maintain these fields as they execute the application's statements. This package reads
-	// them to decide how to end the branch, for example whether it certainly needs a prepare.
+	// them to decide how to end the branch, for example whether it is already known to need a prepare.
 	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
 	Queried         bool // a statement of any other kind was sent
 	SentWrite       bool // a statement looked like a write
@@ -63,7 +63,7 @@ type Branch struct {
 	protocol     protocol // sends the database-specific SQL that begins and ends the branch
 	independent  bool     // the run may have other branches in the same database
 	isolation    string   // empty if the branch uses the session's default and has not looked it up
-	maybeLowered bool     // a local transaction chose the level, which may be below the default
+	maybeLowered bool     // a local transaction chose the isolation level, which may be weaker than the default
 
 	connectCtx context.Context // the context with which Conn was acquired
 	tenant     string          // the tenant in connectCtx
@@ -86,15 +86,15 @@ type callState struct {
 	// then prepared even if it only read.
 	Watched bool
 
-	// Lost is the reason why the branch has become unusable, such as a broken connection, or nil. It fails the request
-	// only if the request tries to prepare.
+	// Lost is the reason why the branch has become unusable, such as a broken connection, or nil. A request with a lost
+	// branch fails only if it tries to prepare.
 	Lost *wire.Failure
 
 	// Writes tracks whether the current request has written in the branch.
 	Writes Writes
 }
 
-// PassTo assigns a held branch to a request, which may be its current one, and resets the per-request state.
+// PassTo assigns a held branch to a request and resets the per-request state. The request may already own the branch.
 func (b *Branch) PassTo(scope *Scope) {
 	b.scope = scope
 	b.callState = callState{}
@@ -130,7 +130,7 @@ func (b *Branch) Exec(ctx context.Context, statements ...string) error {
 	return nil
 }
 
-// Send executes the library's own statements between the application's. An error marks the branch as lost.
+// Send executes the library's own statements between application statements. An error marks the branch as lost.
 func (b *Branch) Send(statements ...string) error {
 	return b.LoseAfter(b.Exec(b.scope.Ctx, statements...))
 }
@@ -150,7 +150,7 @@ func (b *Branch) Fail(f *wire.Failure) error {
 	return b.scope.Failures.Fail(f)
 }
 
-// LoseAfter marks the branch as lost, meaning unusable, if err is not nil, and returns the resulting failure. Use it
+// LoseAfter marks the branch as lost (unusable) if err is not nil, and returns the resulting failure. Use it
 // for errors that leave the savepoints and settings in an unknown state, such as an error from the library's own SQL.
 func (b *Branch) LoseAfter(err error) error {
 	if err == nil {
@@ -182,7 +182,7 @@ func (b *Branch) reconnect(ctx context.Context) (err error) {
 }
 
 // connectAgain acquires another connection, waiting until ctx is done. The pool's hooks see the values of the original
-// context, because they may require a tenant.
+// context, because a hook may need to know the tenant.
 func (b *Branch) connectAgain(ctx context.Context) (Conn, error) {
 	return b.Pool.Connect(contexts.WithValues(ctx, b.connectCtx))
 }

@@ -48,7 +48,7 @@ type Dialect struct {
 	SelectHasEverWritten  string // returns "false" unless the branch has written, including rolled-back writes
 	SetReadOnly           string // makes the current savepoint read-only
 	ApplyReadOnlyDefault  string // like SetReadOnly, but only if the session is read-only by default
-	SelectReadOnlyDefault string // returns "1" for a read-only default; used if SetReadOnly is unsupported
+	SelectReadOnlyDefault string // returns "1" if the session is read-only by default; used if SetReadOnly is empty
 
 	Settings          SettingRoutines
 	Locks             LockRoutines
@@ -67,7 +67,8 @@ type Dialect struct {
 // SettingRoutines generates the SQL that stops settings, such as a role chosen with SET LOCAL, from leaking into the
 // next local transaction or call on the same connection. Setting names must be safe to embed in an SQL literal.
 type SettingRoutines interface {
-	// Save records the current values, before a statement changes these transaction-level and session-level settings.
+	// Save records the current values of the given transaction-level and session-level settings. It is used before a
+	// statement changes them.
 	Save(local, session []string) string
 	// Keep records that a statement deliberately changed these settings for the session.
 	Keep(session []string) string
@@ -122,8 +123,8 @@ type protocol interface {
 	// for how the result is used.
 	protectedReads(ctx context.Context, level string) (string, error)
 
-	// These methods implement Branch.RestoreVariables, which resets user variables between calls, and Branch.BeforeRead
-	// and Branch.HasWritten, which detect writes that the SQL does not show.
+	// restoreVariables resets user variables between calls. beforeRead and hasWritten detect writes that are not
+	// evident from the SQL text. See the Branch methods with the same names.
 	restoreVariables() []string
 	beforeRead(ctx context.Context, tx *Writes) error
 	hasWritten(ctx context.Context, tx *Writes) (bool, error)
@@ -151,9 +152,9 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 	return nil
 }
 
-// selectVersion returns the server version in MariaDB and MySQL, which execute the comment, and "PostgreSQL" otherwise.
-// It avoids calling version() in PostgreSQL, where another role could have placed its own function on the search path.
-// The reference to current_user makes the query fail in SQLite.
+// selectVersion returns the server version in MariaDB and MySQL, which execute the contents of /*! */ comments. In
+// PostgreSQL, it returns the constant "PostgreSQL". It avoids calling version() in PostgreSQL, where another role could
+// have placed its own function on the search path. The reference to current_user makes the query fail in SQLite.
 const selectVersion = "SELECT COALESCE(/*! VERSION(), */ 'PostgreSQL', current_user) LIMIT 1"
 
 // serverVersion returns the cached version. The first call queries the database and checks the driver.

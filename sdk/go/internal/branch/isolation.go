@@ -48,7 +48,8 @@ func LevelName(level sql.IsolationLevel) string {
 func (b *Branch) chooseIsolation(declared, asked string) {
 	b.isolation = Strictest(asked, declared)
 
-	// Without a declared level, the first BeginTx may have chosen less than the default; see RequireDefaultIsolation.
+	// Without a declared level, the first BeginTx may have chosen a weaker level than the session's default; see
+	// RequireDefaultIsolation.
 	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
@@ -84,7 +85,8 @@ func (b *Branch) PreventsLostUpdates() (bool, error) {
 	return true, nil
 }
 
-// RequireIsolation fails the run if the branch is weaker than level, since a running transaction cannot be upgraded.
+// RequireIsolation fails the run if the branch runs below the given level, because a transaction's isolation level
+// cannot be raised once it has begun.
 func (b *Branch) RequireIsolation(level string) error {
 	if level == "" {
 		return nil
@@ -103,11 +105,12 @@ func (b *Branch) RequireIsolation(level string) error {
 	return nil
 }
 
-// RequireDefaultIsolation fails the run if the branch is weaker than the session's default level, which is what a
-// transaction that specifies no level expects.
+// RequireDefaultIsolation fails the run if the branch runs below the session's default level. A local transaction
+// expects that default unless it specifies a level.
 //
-// For example, the default is REPEATABLE READ, and the request's first transaction asks for READ COMMITTED, which fixes
-// the branch's level. A second transaction without options would silently get READ COMMITTED too.
+// For example, suppose that the default is REPEATABLE READ, and the request's first transaction asks for READ
+// COMMITTED, which fixes the branch's level. A second transaction without options would silently get READ COMMITTED
+// too.
 func (b *Branch) RequireDefaultIsolation() error {
 	if !b.maybeLowered {
 		return nil

@@ -12,7 +12,8 @@ type OnePhaseOutcome struct {
 	Unknown   error // the error that left the outcome unknown, or nil if it is certain
 }
 
-// MayHaveCommitted reports whether the branch committed or might have, in which case it is too late to roll back.
+// MayHaveCommitted reports whether the branch has committed or may have committed, in which case it is too late to roll
+// back.
 func (o OnePhaseOutcome) MayHaveCommitted() bool { return o.Committed || o.Unknown != nil }
 
 // CommitOnePhase commits a run's only branch directly, instead of preparing it. After an error, call Rollback and then

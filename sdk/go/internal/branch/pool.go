@@ -28,7 +28,7 @@ type Conn interface {
 
 // Pool describes a wrapped pool.
 type Pool struct {
-	Key         any // the application's pool, used only to recognize two wrappers of it
+	Key         any // the application's pool, used only to detect wrappers that share a pool
 	Connect     func(context.Context) (Conn, error)
 	Size        func() int                   // returns the maximum number of connections, or 0 if unlimited
 	Open        func() int                   // returns the number of open connections
@@ -42,8 +42,8 @@ type Pool struct {
 	database atomic.Pointer[string]
 	name     atomic.Pointer[string] // the participant name
 
-	// listsSettings is set once the database has reported that its stored functions change settings, which an
-	// administrator lists in the concordat.setting table. Branches must then save and restore those settings.
+	// listsSettings is set once the database has reported entries in the concordat.setting table, where an
+	// administrator lists the settings that stored functions may change. Branches must then save and restore them.
 	listsSettings atomic.Bool
 
 	// receipts caches each connection's latest receipt, which lets the next prepare skip a round trip.

@@ -91,7 +91,7 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	return b.Exec(ctx, append(statements, then...)...)
 }
 
-// lockKey returns the key of the advisory lock through which begin_branch detects a second branch of the same run. It
+// lockKey returns the key of the advisory lock that begin_branch uses to detect a second branch of the same run. It
 // computes the same value as the lock_key routine.
 func lockKey(run string) int64 {
 	hash := sha256.Sum256([]byte(run))
@@ -143,12 +143,12 @@ func (p postgresProtocol) commitOnePhase(ctx context.Context, closing []string) 
 	return p.keep(ctx, closing, "CALL concordat.allow_one_phase_commit()", "COMMIT")
 }
 
-// endRead commits, because a rollback would undo the application's changes to the session.
+// endRead ends a read-only branch with COMMIT, because a rollback would undo the application's changes to the session.
 func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
 	return p.keep(ctx, closing, "CALL concordat.end_read_only_branch()", "COMMIT")
 }
 
-// keep sends the closing statements, followed by the statements that prepare or commit the transaction.
+// keep sends the cleanup statements in closing, followed by the statements that prepare or commit the transaction.
 func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
 	err := p.b.Exec(ctx, slices.Concat(closing, statements)...)
 	if err != nil { // a failover may have made all cached receipts stale, and a retry may use another connection
@@ -163,17 +163,18 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 	}
 
 	// A branch that failed validation is already prepared, and other serializable branches are waiting for it. Its
-	// receipt was never sent, so it is safe to roll back without the agent. An error here means that it was not
-	// prepared.
+	// receipt was never sent, so it is safe to roll back without the agent. An error here means that the branch was
+	// never prepared.
 	if p.b.scope.Serializable && p.b.mayBePrepared {
 		_ = p.settle(ctx, false)
 	}
 	return nil
 }
 
-// endTransaction rolls back, and releases any session locks that the branch took so that they do not return to the
-// pool. Both use one round trip, because a connection pooler may route the next one to a different session. If the
-// branch took no session locks, existing locks are left alone, since they may come from a connect hook.
+// endTransaction rolls back and releases any session locks that the branch took, so that the connection does not return
+// to the pool holding them. Both statements share one round trip, because a connection pooler could route a second
+// round trip to a different session. If the branch took no session locks, existing locks are left alone, since they may
+// come from a connect hook.
 func (p postgresProtocol) endTransaction(ctx context.Context) error {
 	if p.b.SentSessionLock {
 		return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
@@ -199,7 +200,7 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 
 func (p postgresProtocol) restoreVariables() []string { return nil }
 
-// beforeRead does nothing, because PostgreSQL can tell whether a savepoint has written without a baseline.
+// beforeRead does nothing, because PostgreSQL needs no baseline write counters to detect writes in a savepoint.
 func (p postgresProtocol) beforeRead(context.Context, *Writes) error { return nil }
 
 // hasWritten asks whether the local transaction tx has written, or the whole request if tx is nil. The routine

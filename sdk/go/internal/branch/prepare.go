@@ -9,8 +9,8 @@ import (
 // the decision arrives. A branch that only read has nothing to commit, so it usually ends at once and produces no
 // receipt.
 
-// Prepare prepares the branch, or simply ends it if it has nothing to commit. The closing statements run first, to
-// clean up after the application's local transactions.
+// Prepare prepares the branch, or simply ends it if it has nothing to commit. The statements in the closing argument
+// run first, to clean up after the application's local transactions.
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 	needed, err := b.protocol.needsPrepare(ctx)
 	if err != nil {

@@ -2,7 +2,8 @@ package branch
 
 // Without a hold, two calls to one database are separate database transactions. If the first call wrote, the database
 // refuses the second. If the first call only read, its branch has already ended, and the second call could cause a lost
-// update at any isolation level: for example, one call reads a balance of 10 and the next writes 11.
+// update at any isolation level: for example, one call reads a balance of 10, another transaction changes it to 20, and
+// the next call overwrites it with 11.
 //
 // A read is called protected if its isolation level promises to prevent lost updates. Services report such reads, so
 // that a later write to the same database fails instead of breaking that promise.
@@ -67,7 +68,8 @@ func (b *Branch) reportReads(ctx context.Context) error {
 		return nil
 	}
 
-	// Let the database decide, because the answer depends on its configuration. NULL means the session's default.
+	// Ask the database whether the level prevents lost updates, because that depends on its configuration. A NULL level
+	// means the session's default.
 	level := "NULL"
 	if b.isolation != "" {
 		level = "'" + strings.ToLower(b.isolation) + "'"

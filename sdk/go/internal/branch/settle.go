@@ -48,8 +48,8 @@ func (b *Branch) Rollback(ctx context.Context) {
 }
 
 // learnParticipant looks up the participant's name if the request failed in this database and the name is not known
-// yet. In PostgreSQL, a pool normally learns the name from its first receipt, and an aborted transaction accepts no
-// queries, so the lookup has to wait until after the rollback.
+// yet. In PostgreSQL, a pool normally learns the name from its first receipt, so an early failure needs a separate
+// query. That query must follow the rollback, because an aborted transaction accepts none.
 func (b *Branch) learnParticipant(ctx context.Context) {
 	if f := b.scope.Failures.Failure(); f == nil || f.Pool != b.Pool || f.Participant() != "" || b.Dialect.selectParticipant == "" {
 		return
@@ -87,15 +87,16 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 func (b *Branch) Withdraw(ctx context.Context) error {
 	err := b.Settle(ctx, false)
 
-	// Report the reads, as Rollback does. If the database cannot say whether they need protection, assume that they do.
+	// Report the reads, as Rollback does. If the database cannot say whether their isolation level prevented lost
+	// updates, assume that it did.
 	if b.reportReadsAfterRelease(ctx) != nil {
 		b.scope.Reads.Add([]string{b.receipt.Participant})
 	}
 	return err
 }
 
-// markerLife is how long after the request's timeout the database keeps the marker of a branch that a service is
-// polling. The marker is the only evidence that the branch committed.
+// markerLife is how long a branch's marker outlives the request's timeout when a service is polling for the outcome.
+// The marker is the only evidence that the branch committed.
 const markerLife = time.Minute
 
 // AwaitOutcome polls the database until the branch is settled, or until its commit marker may have been deleted.

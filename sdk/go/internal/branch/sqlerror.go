@@ -16,14 +16,14 @@ import (
 // deadlocks, which the caller retries, and unsupported operations that Concordat's stored routines report with
 // SQLSTATEs of class YC.
 
-// The SQLSTATEs of Concordat's routines, and of PostgreSQL.
+// SQLSTATEs raised by Concordat's routines and by PostgreSQL.
 const (
-	stateProbe          = "YC000" // raised on purpose, to test the driver
+	stateProbe          = "YC000" // raised on purpose, to check that the driver exposes SQLSTATEs
 	stateSecondCall     = "YC001" // the run already has a branch in this database
 	stateNotReady       = "YC002" // the database cannot take part at the moment
 	stateBranchEnded    = "YC003" // the application has ended the branch's transaction itself
 	stateSessionState   = "YC004" // an unsupported session lock or temporary table
-	stateSettingChanged = "YC005" // a setting changed without the SQL showing it
+	stateSettingChanged = "YC005" // a setting was changed in a way that is not visible in the SQL text
 	stateListsSettings  = "YC006" // the branch must begin again, with tracking of settings turned on
 
 	stateNotSupported         = "0A000"
@@ -39,7 +39,7 @@ const (
 	stateLockNotAvailable     = "55P03"
 )
 
-// The error numbers of MariaDB and MySQL.
+// MariaDB and MySQL error numbers.
 const (
 	numberRecordChanged    = 1020
 	numberLockWaitTimeout  = 1205
@@ -95,8 +95,8 @@ func IsWriteInReadOnly(err error) bool { return hasState(err, stateReadOnly) }
 // IsAborted reports whether a statement was refused because an earlier one had failed.
 func IsAborted(err error) bool { return hasState(err, stateInFailedTransaction) }
 
-// FailureOf maps a database error to a failure of the run, or to nil for an ordinary error. It infers the database from
-// the error, so it also works with mocks and before the dialect is known.
+// FailureOf maps a database error to a failure of the run, or to nil for an ordinary error. It infers the database type
+// from the error, so it also works with mocks and before the dialect is known.
 func (b *Branch) FailureOf(err error) *wire.Failure {
 	state, number := codes(err)
 	f := mysqlFailure(number, err)
@@ -137,7 +137,8 @@ func (b *Branch) explain(err error, step string) error {
 	err = Final(err)
 	f = b.FailureOf(err)
 
-	// A standby rejects SERIALIZABLE at the begin, and a read-only session rejects the marker at the prepare.
+	// A standby rejects SERIALIZABLE when the branch begins, and a read-only session cannot write the marker when the
+	// branch is prepared.
 	if isReadOnly := step == "begin" && state == stateNotSupported || step == "prepare" && state == stateReadOnly; isReadOnly && b.scope.Serializable {
 		f = wire.RollbackOnly("a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; use a "+
 			"read-write pool on the primary", nil) // omit PostgreSQL's hint, which recommends a weaker level
@@ -196,7 +197,7 @@ func canFollowCommit(state string, number int) bool {
 	return sessionHasEnded(state, number) || slices.Contains([]string{insufficientResources, operatorIntervention, systemError, internalError}, state[:min(len(state), 2)])
 }
 
-// LostConnection is the failure of a held branch that has lost its connection.
+// LostConnection returns the failure to report for a held branch that has lost its connection.
 func LostConnection(cause error) *wire.Failure {
 	return wire.HoldLost("a service lost its hold on the transaction's earlier calls, because its database connection was closed", cause)
 }

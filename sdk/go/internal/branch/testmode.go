@@ -8,8 +8,8 @@ import (
 // Test mode lets an application's unit tests run without a cluster. Nothing is prepared: each branch is an ordinary
 // transaction, which the caller commits once the transaction function has succeeded.
 
-// testDialect returns the dialect for test mode, where Concordat's stored routines are not installed. A database other
-// than PostgreSQL could be anything, even a mock, so the library assumes only that it supports savepoints.
+// testDialect returns the dialect for test mode, where Concordat's stored routines are not installed. If the database
+// is not PostgreSQL, it could be anything, even a mock, so the library assumes only that it supports savepoints.
 func testDialect(postgres bool) *Dialect {
 	d := mysqlDialect
 	if postgres {

@@ -24,7 +24,7 @@ type Client struct {
 	keys     wire.Keys
 	tracer   wire.Tracer
 	suspects suspects // the transaction names that recently hit a lock timeout; see locktimeout.go
-	warned   sync.Map // the transaction names already warned about too many subtransactions
+	warned   sync.Map // the transaction names for which the subtransaction warning has been logged
 }
 
 // NewClient returns a client that commits through the given cluster, and signs calls with the first key.
@@ -61,7 +61,7 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 	return t.execute(ctx, f)
 }
 
-// Submit commits a transaction that consists only of the payloads added by add.
+// Submit commits a transaction that consists only of payloads, which the add function supplies.
 func (c *Client) Submit(ctx context.Context, add func(context.Context) error, options Options) (cluster.Result, error) {
 	t := &transaction{Client: c, Options: options, submitted: true}
 	return t.execute(ctx, add)

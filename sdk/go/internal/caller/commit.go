@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file ends a run, using two requests of the cluster's API. Submit passes the receipts of the prepared branches
+// This file ends a run, using two operations in the cluster's API. Submit passes the receipts of the prepared branches
 // and asks the cluster to commit. Release tells the cluster that the caller has given up, so that the branches can be
 // rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not roll
 // back its own branches until the cluster confirms an abort.
@@ -26,8 +26,8 @@ func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *reques
 	}
 }
 
-// release asks the cluster to abandon the run. It returns "ABORT", "COMMIT" if an earlier Submit has already committed
-// the run, or "" if the outcome is uncertain.
+// release asks the cluster to abandon the run. It returns "ABORT" if the cluster confirms the abort, "COMMIT" if an
+// earlier Submit has already committed the run, or "" if the outcome is uncertain.
 func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request) string {
 	sum := r.Effects.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
@@ -55,8 +55,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 
 	body := t.submission(st, r)
 
-	// A Submit that has to be resent may be waiting for a failover. In that case, r.Close is called first, so that the
-	// run does not occupy its connections in the meantime.
+	// If the Submit has to be resent, a failover may be in progress. Submit calls r.Close before resending, so that the
+	// run does not occupy its connections while it waits.
 	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close)
 	result := cluster.Result{ID: t.ID}
 
@@ -78,7 +78,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 
 	// The Submit was sent, but returned an error. Even an explicit rejection does not prove that the run cannot commit,
 	// because a proxy may have sent a second copy. Ask for the outcome with a Release, and roll back only if it
-	// confirms the abort. A Submit without a run consists only of payloads, and has nothing to release.
+	// confirms the abort. A Submit without a run id consists only of payloads, and has nothing to release.
 	aborted := false
 	if body.Run != "" {
 		switch t.release(ctx, st, r) {
@@ -106,7 +106,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	// The rejection may be due to an outdated status, so fetch a new one for the next run.
 	t.cluster.Refresh(st)
 	if t.ChosenID && !t.submitted {
-		// Another caller may have committed this id. Check now, because there may be no retry that would notice.
+		// Another caller may have committed this id. Check now, because this run may be the last.
 		r.Close()
 		if used := t.cluster.CheckID(ctx, st, t.ID); used != nil {
 			return result, false, used
@@ -168,8 +168,8 @@ func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *reque
 		body.OwnReceipts = nil
 	}
 
-	// Repeating the Submit only waits for the branches. If that fails, the transaction is still committed, and the
-	// result lists the pending participants.
+	// AwaitBranches repeats the Submit, solely to wait for the branches. If it fails, the transaction is still
+	// committed, and the result lists the pending participants.
 	if !ownCommitted || !othersAwaited {
 		resp = cmp.Or(t.cluster.AwaitBranches(ctx, st, body), resp)
 	}

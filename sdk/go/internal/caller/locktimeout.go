@@ -9,7 +9,7 @@ import (
 // Two transactions can deadlock across two databases, with each database seeing only an ordinary lock wait. The library
 // breaks such deadlocks with lock timeouts: the run that times out first rolls back and is retried.
 
-// deadlockMemory is how long transactions use short lock timeouts after one with the same name has timed out.
+// deadlockMemory is how long after a suspected deadlock transactions with the same name use short lock timeouts.
 const deadlockMemory = 10 * time.Second
 
 // suspects tracks the names of transactions that are suspected of deadlocking across databases.
@@ -39,10 +39,10 @@ func (s *suspects) contains(name string) bool {
 
 // lockTimeout chooses the next run's lock timeout. suspicious reports whether reaching it would suggest a deadlock.
 //
-// Two needs compete. To acquire a heavily contended row, a run must stay in the database's lock queue, which calls for
-// a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly calls for a
-// short timeout. Runs therefore use a long timeout by default, and a short one if a transaction with the same name has
-// recently timed out. Random jitter lets one side of a deadlock survive.
+// The choice is a trade-off. To acquire a heavily contended row, a run must stay in the database's lock queue, which
+// calls for a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly
+// calls for a short timeout. Runs therefore use a long timeout by default, and a short one if a transaction with the
+// same name has recently timed out. Random jitter lets one side of a deadlock survive.
 func (t *transaction) lockTimeout(timeout time.Duration) (_ time.Duration, suspicious bool) {
 	switch {
 	case !t.mayRetry(): // a timeout would be final, so wait as long as is reasonable

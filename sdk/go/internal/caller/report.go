@@ -31,8 +31,8 @@ var (
 
 // classify returns the failure code for a run that ended before its Submit. own is the function's error, if any.
 //
-// A failure that the library recorded comes first, then cancellation, timeouts and outages. The application is blamed
-// only if none of these explains the rollback.
+// A failure that the library recorded takes precedence, followed by cancellation, timeouts and outages. The application
+// is blamed only if none of these explains the rollback.
 func classify(ctx context.Context, r *request.Request, own error) string {
 	switch f := r.Failures.Overriding(own); {
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():

@@ -18,7 +18,7 @@ import (
 // After a conflict, such as a deadlock, the transaction function is executed again as a new run. This file contains the
 // retry loop, which uses exponential backoff with jitter.
 
-// maxRepeatedCall limits the retries after an ErrSecondCall that a proxy may have caused by sending one call twice.
+// maxRepeatedCall limits the retries when a proxy appears to have sent a call twice; see looksRepeated.
 const maxRepeatedCall = 3
 
 // repeat runs f until a run commits, fails permanently, or exhausts the retry limit or deadline.
@@ -76,7 +76,7 @@ func (t *transaction) backoff() time.Duration {
 	return between(0, 250*time.Millisecond<<min(t.retries, 3))
 }
 
-// between returns a random duration from least up to most.
+// between returns a random duration in the range [least, most).
 func between(least, most time.Duration) time.Duration { return least + rand.N(max(most-least, 1)) }
 
 // over reports whether ctx is done or past its deadline, even if its timer has not fired yet.

@@ -51,7 +51,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	defer r.Close()
 	t.lastCalls = &r.Calls.Log
 
-	// The function literal runs only if f or the prepare fails. own is the error that f returned, if any.
+	// The function literal runs only if f or the prepare fails. Its argument is the error that f returned, if any.
 	retry, err := t.work(ctx, r, f, func(own error) {
 		// Reaching the default lock timeout suggests a deadlock across databases. Make transactions with this name give
 		// up sooner for a while; see locktimeout.go.
@@ -85,7 +85,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 
 // runCallbacks runs the request's AfterCommit or AfterRollback callbacks.
 func runCallbacks(r *request.Request, committed bool) {
-	defer request.LogPanic(r.ID) // the application would mistake a panic for a rollback
+	defer request.LogPanic(r.ID) // if a panic propagated, the application would mistake it for a rollback
 
 	r.Close() // free the connections, which the callbacks may need
 	request.RunCallbacks(r.Effects.TakeCallbacks(), committed)

@@ -30,18 +30,18 @@ type transaction struct {
 	committed bool
 
 	// The cluster never hears of a run that rolls back before asking to commit, so the caller reports it for the
-	// console. unlogged identifies the node to report to. It is nil if the last run needs no report.
+	// console. The unlogged field identifies the node to report to. It is nil if the last run needs no report.
 	unlogged *cluster.Status
 
-	lastFailure cluster.FailureReport // why the most recent failed run failed
+	lastFailure cluster.FailureReport // the cause of the most recent failure
 	lastCalls   *wire.CallLog         // the calls made by the last run
 }
 
 // isSerializable reports whether the transaction must be serializable across databases (L17).
 func (t *transaction) isSerializable() bool { return t.Isolation == "SERIALIZABLE" }
 
-// join runs the nested function f as part of the existing request r. The work of f cannot be undone separately, so if f
-// fails, the whole run does.
+// join runs the nested function f as part of the existing request r. The function's work cannot be undone separately,
+// so an error in f fails the whole run.
 func (t *transaction) join(ctx context.Context, r *request.Request, f func(context.Context) error) (err error) {
 	if err := r.Err(); err != nil {
 		return err

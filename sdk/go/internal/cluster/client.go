@@ -1,6 +1,6 @@
 // Package cluster is the client for the cluster's HTTP API. It finds a node that can reach the leader, follows
-// failovers, and resends a request until it is answered. Each transmission of a request is called a try. Package caller
-// decides what the answer means for a run.
+// failovers, and resends a request until it is answered. Each transmission of a request is called a try. The caller
+// package decides what the answer means for a run.
 package cluster
 
 import (
@@ -48,8 +48,8 @@ type Client struct {
 	failed string  // the node at which a try last failed
 	search *search // the leader search in progress, or nil
 
-	// While a commit request (a Submit) is unanswered, the cluster may be down, so no new runs start. unanswered counts
-	// those requests.
+	// unanswered counts the commit requests (Submits) that are being resent for lack of an answer. While there are any,
+	// the cluster may be down, so no new runs start.
 	unanswered int
 	answered   chan struct{} // closed when unanswered drops to 0
 }

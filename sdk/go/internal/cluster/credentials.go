@@ -38,8 +38,8 @@ func (c Config) dial(ctx context.Context, network, address string, secure bool) 
 	return conn, nil
 }
 
-// tls builds the TLS configuration from the files on disk. The trusted CAs come from Config.CA if it is set, otherwise
-// from the credentials, and otherwise from the system.
+// tls builds the TLS configuration from the files on disk. The trusted CAs come from the first available source:
+// Config.CA, the credentials, or the system.
 func (c Config) tls() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12, VerifyConnection: verifyRole}
 	var authorities []byte
@@ -54,7 +54,7 @@ func (c Config) tls() (*tls.Config, error) {
 			return nil, fmt.Errorf("read the credentials %s: %w", c.Credentials, err)
 		}
 
-		// A token replaces the client certificate, in which case the credentials supply only the CAs.
+		// If a token is set, it replaces the client certificate, and the credentials supply only the CAs.
 		if c.Token == "" {
 			config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &certificate, nil }
 		}

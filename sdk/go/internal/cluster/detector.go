@@ -9,10 +9,10 @@ import (
 
 // A machine that dies does not close its connections. A request sent to it would wait for its full timeout while the
 // run holds locks. Slowness alone proves nothing, however, since a commit request may be waiting for a participant's
-// vote. While any request is slow, the client therefore probes all nodes for evidence of a failover. See "Following a
+// vote. The client therefore probes all nodes for evidence of a failover whenever a request is slow. See "Following a
 // failover" in docs/design/libraries/cluster.md.
 const (
-	slowAfter     = 500 * time.Millisecond // when a try starts to count as slow
+	slowAfter     = 500 * time.Millisecond // how long a request may take before it counts as slow
 	probeInterval = 100 * time.Millisecond // the time between probes of an address
 	silentAfter   = 10                     // consecutive unanswered probes that mark an address as unresponsive
 )
@@ -102,8 +102,8 @@ func (c *Client) learn(fresh *Status, err *TryError) {
 	for try := range d.waiting {
 		old := try.status
 		if reason := reasonToGiveUp(old, fresh, d.unanswered[old.address] >= silentAfter); reason != nil {
-			// Discard the cached choice of node, so that the request is resent elsewhere. Only the first try to do so
-			// needs to close the connections.
+			// Discard the cached choice of node, so that the request is resent elsewhere. If several tries are
+			// cancelled, the idle connections need to be closed only once.
 			if c.forget(old, old.address) {
 				c.CloseIdleConnections()
 			}
@@ -113,8 +113,8 @@ func (c *Client) learn(fresh *Status, err *TryError) {
 	}
 }
 
-// reasonToGiveUp returns why a try should be cancelled, or nil if it should keep waiting. old is the Status from when
-// the try was sent, and fresh is a fresh Status that names a leader. silent means that the try's node has stopped
+// reasonToGiveUp returns why a try should be cancelled, or nil if it should keep waiting. old is the Status at the time
+// the try was sent, and fresh is a probe result that names a leader. silent means that the try's node has stopped
 // answering probes.
 func reasonToGiveUp(old, fresh *Status, silent bool) error {
 	switch {

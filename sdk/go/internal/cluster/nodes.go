@@ -144,7 +144,7 @@ func (c *Client) forget(st *Status, failed string) bool {
 func (c *Client) Refresh(st *Status) { c.forget(st, "") }
 
 // Ready waits until the cluster has a responsive leader, and returns the Status for a new run. Without a leader, a run
-// would prepare branches that hold locks and cannot be decided.
+// would prepare branches that keep their locks while no node can commit them.
 func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 	var last *TryError
 	for tries := 0; ; tries++ {

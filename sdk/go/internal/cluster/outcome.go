@@ -117,8 +117,8 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 		case found.Outcome == "COMMIT" && !found.IsHeuristic():
 			return wire.AlreadyCommitted(id)
 		case found.Outcome == "ABORT", found.IsHeuristic(), !pause(ctx, tries):
-			// The transaction aborted, is heuristic, or is still undecided at the deadline. Result has an error for
-			// each.
+			// The transaction aborted, is heuristic, or is still undecided at the deadline. Result returns the
+			// appropriate error in each case.
 			_, err := found.Result(id)
 			return err
 		}

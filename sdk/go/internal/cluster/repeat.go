@@ -45,7 +45,7 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 	for tries := 0; ; tries++ {
 		now, err := c.node(ctx) // the node to use for this try
 		if err == nil {
-			// Each try names the cluster and timeline for which it is meant. If the address now leads to a different
+			// Each try carries the id and timeline of the intended cluster. If the address now leads to a different
 			// cluster, keep the original values, so that the wrong cluster rejects the call.
 			if now.ClusterID == st.ClusterID {
 				st = now

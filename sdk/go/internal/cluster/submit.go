@@ -24,8 +24,8 @@ type Submission struct {
 	// from a new transaction.
 	Since string `json:"since,omitempty"`
 
-	Wait        string         `json:"wait,omitempty"`         // "COMPLETED" also waits for the branches
-	Timeout     string         `json:"timeout,omitempty"`      // the limit for the votes on payloads
+	Wait        string         `json:"wait,omitempty"`         // "COMPLETED" also waits for the branches to settle
+	Timeout     string         `json:"timeout,omitempty"`      // the time limit for voting on payloads
 	ChosenID    bool           `json:"chosen_id,omitempty"`    // the application chose the id
 	Receipts    []string       `json:"receipts,omitempty"`     // the branches that services have prepared
 	OwnReceipts []string       `json:"own_receipts,omitempty"` // the caller's branches, which it commits itself
@@ -63,8 +63,8 @@ type FailureReport struct {
 // Seconds formats a duration for the cluster.
 func Seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) }
 
-// Submit asks the cluster to commit, and resends the request until it is answered. It calls repeated before each
-// resend. If there is no error, the response's outcome is COMMIT or ABORT.
+// Submit asks the cluster to commit, and resends the request until it is answered. It invokes the repeated callback
+// before each resend. If there is no error, the response's outcome is COMMIT or ABORT.
 //
 // While a Submit is unanswered, the client starts no new runs, since each would leave prepared branches that cannot be
 // decided. A Submit with payloads is exempt: it may merely be waiting for one slow participant's vote.
@@ -91,7 +91,8 @@ func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repea
 	return &resp, submit.Delivery, err
 }
 
-// AwaitBranches waits for a committed run's branches by repeating its Submit. It returns nil if that fails.
+// AwaitBranches resends a committed run's Submit to wait until its branches have applied the commit. It returns nil if
+// that fails.
 func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission) *Response {
 	ctx, cancel := context.WithTimeout(ctx, TryTimeout)
 	defer cancel()
@@ -128,7 +129,8 @@ func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submi
 	}
 }
 
-// Report describes a transaction that the cluster has not logged. It is only diagnostic, so it is never resent.
+// Report tells the cluster about a transaction that is not in its log. The request is only diagnostic, so it is never
+// resent.
 func (c *Client) Report(ctx context.Context, st *Status, id string, report *Report) {
 	body, _ := json.Marshal(Submission{Report: report}) // cannot fail for strings and numbers
 	_ = c.try(context.WithoutCancel(ctx), reportTimeout, st.address+"/v1/transactions/"+id+":report", st.ClusterID+"/"+st.Timeline, body, &struct{}{})

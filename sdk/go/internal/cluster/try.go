@@ -47,7 +47,8 @@ func (e *TryError) reason() string {
 // sent reports whether the request may have reached a node. Only a failure to connect rules that out.
 func (e *TryError) sent() bool { return !errors.As(e.cause, &dialError{}) }
 
-// rejected reports whether a node guarantees that the try had no effect. A status alone could come from a proxy.
+// rejected reports whether a node guarantees that the try had no effect. The HTTP status is no proof of that, because a
+// proxy may have generated it.
 func (e *TryError) rejected() bool { return e.Details.Rejected == "true" }
 
 // resend reports whether the same request should be sent again.
@@ -59,8 +60,8 @@ func (e *TryError) resend() bool {
 }
 
 // permanent reports whether a request for a node's Status failed because of the configuration, so that waiting will not
-// help. That is the case after most 4xx statuses, if we reject the server's certificate, or if the server rejects the
-// handshake with a TLS alert (a "remote error").
+// help. Such failures are most 4xx statuses, a server certificate that we reject, and a TLS alert from the server
+// during the handshake (a "remote error").
 func (e *TryError) permanent() bool {
 	var verification *tls.CertificateVerificationError
 	var alert *net.OpError

@@ -15,8 +15,8 @@ import (
 
 // A hold is an open database transaction in one replica of a service, called the holder. Later calls in the run must
 // reach that replica, but a load balancer may send them to any other. Each call therefore carries tickets, which are
-// tokens that name the holders. The wrong replica rejects the call, and the code in this file resends it. Each
-// transmission is called a try.
+// tokens that name the holders. Any replica other than the holder rejects the call, and the code in this file resends
+// it. Each transmission is called a try.
 
 // A miss is a try that reached a replica other than the holder. The sender starts pausing between tries after
 // unpausedMisses, and gives up after maxMisses.
@@ -141,7 +141,7 @@ func (e Exchange) try(ctx context.Context, newConnection bool) (wire.Reply, wire
 	}
 
 	reply := e.Send(ctx, wire.Try{Header: headers, KeepBody: from.Holding, NewConnection: newConnection})
-	if reply.IsRefusal() { // a refusal to join is unsigned, so trust nothing but its explanation
+	if reply.IsRefusal() { // a service's refusal to join the run is unsigned, so use only its explanation
 		reason, _ := wire.ParseRefusal(reply.Receipts)
 		return reply, wire.Response{Reason: reason}
 	}

@@ -13,7 +13,7 @@ import (
 //
 // The hold numbers the calls that it serves, and refers to them as steps. Not every call uses every database, so each
 // branch tracks which steps its savepoints belong to. For example, if only steps 0 and 2 use the orders database, that
-// branch has two savepoints. Undoing everything after step 0 means rolling back to the second one.
+// branch has two savepoints. Undoing everything after step 0 means rolling back to the second savepoint.
 
 // A heldBranch is a branch together with the calls that have used it, so that later calls can be rolled back.
 type heldBranch struct {
@@ -25,8 +25,8 @@ type heldBranch struct {
 type heldCall struct {
 	step int // the call's index in Hold.steps
 
-	// The remaining fields are set when the call ends. The branch itself tracks only the current call, so they preserve
-	// what is needed later, for example to decide whether the branch must be prepared.
+	// The remaining fields are set when the call ends. The branch itself tracks only the current call, so these fields
+	// preserve what is needed later, for example to decide whether the branch must be prepared.
 	ended bool // the call has finished
 	wrote bool // the call may have written or locked rows
 
@@ -133,8 +133,8 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
 		// All of the branch's calls are undone, but the hold continues, and at least one of those calls has returned a
-		// result. For example, service A read a row through this service and then answered 404. A's call is discarded,
-		// yet A's caller may act on the 404, so later calls must see the same snapshot.
+		// result. For example, service A read a row through this service and then answered 404. A's call to this
+		// service is undone, yet A's caller may act on the 404, so later calls must see the same snapshot.
 		//
 		// Roll back to the first savepoint instead of ending the transaction. The savepoint stays open, and an empty
 		// placeholder call accounts for it.

@@ -50,8 +50,8 @@ type Hold struct {
 	cancel func()
 	ended  chan struct{} // closed once the hold has been cleaned up
 
-	// When the caller asks to drop (roll back) this hold, the holds that it began in other services are dropped too.
-	// dropWait is how long to wait for those services, as a time.Duration.
+	// When the caller asks to drop (roll back) this hold, any holds that this service began in other services are
+	// dropped too. dropWait is how long to wait for those services, as a time.Duration.
 	dropWait atomic.Int64
 
 	// mutex is locked by the request being served, and guards the fields below. It is a channel so that a wait can be
@@ -64,9 +64,9 @@ type Hold struct {
 	steps    []step        // the finished calls, oldest first
 	branches []*heldBranch // one per pool that the calls have used
 
-	// reads contains one entry per request served, which collects the databases that were read by branches that have
-	// ended. If the hold is rolled back and the run continues, a write based on those reads could lose an update, so
-	// Holder.Drop reports them to the caller.
+	// reads has one entry per request served. When a branch ends, the database that it read is recorded there. If the
+	// hold is rolled back and the run continues, a write based on those reads could lose an update, so Holder.Drop
+	// reports the databases to the caller.
 	reads []*branch.ProtectedReads
 }
 

@@ -65,7 +65,7 @@ func (h *Holder) IsElsewhere(run wire.Run) bool {
 	return ticket.Holder != "" && ticket.Holder != h.ID && !ignoresTickets
 }
 
-// find returns the hold that has issued this service's ticket, or nil if it has ended.
+// find returns the hold that issued this service's ticket, or nil if that hold has ended.
 func (h *Holder) find(run wire.Run) *Hold {
 	ticket, _ := run.Tickets.Find(h.name)
 
@@ -81,12 +81,12 @@ func (h *Holder) find(run wire.Run) *Hold {
 
 // Admission describes how a service must handle a request with respect to holds.
 type Admission struct {
-	Holding          bool         // the request must Enter a hold, and its calls ask other services for holds
+	Holding          bool         // whether the request must Enter a hold and ask for holds in its own calls
 	Tickets          wire.Tickets // the tickets to send with those calls
-	SecondCallAdvice string       // why a requested hold is not used, for the error that a second call would cause
+	SecondCallAdvice string       // why a requested hold was not granted; included in any ErrSecondCall message
 }
 
-// Admit decides whether a request needs a hold. After a failure, the handler must not run.
+// Admit decides whether a request needs a hold. If it returns a failure, the handler must not run.
 func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	ticket, _ := run.Tickets.Find(h.name)
 
@@ -169,8 +169,8 @@ func (h *Holder) forget(ended *Hold) {
 
 // Drop handles an end=drop request by rolling back the hold.
 //
-// The run may continue afterwards and act on what the hold's calls read, although the database no longer protects those
-// reads against lost updates. The response therefore lists the affected databases, and the caller rejects later writes
+// The run may continue afterwards. If it then wrote a value based on a read in the dropped hold, it could overwrite a
+// concurrent update undetected. The response therefore lists the databases at risk, and the caller rejects later writes
 // to them. If the hold had already ended, the list is unknown, and the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
@@ -178,7 +178,7 @@ func (h *Holder) Drop(run wire.Run) wire.Response {
 		return hasEnded().Response()
 	}
 
-	// Hold.supervise performs the rollback. Let it wait for downstream services for as long as the run has left.
+	// Hold.supervise performs the rollback. Let it wait for downstream services until the run times out.
 	found.dropWait.Store(int64(run.Timeout))
 	found.cancel()
 	<-found.ended

@@ -48,8 +48,8 @@ func NewRemote(ctx context.Context, from *Sender, ticket wire.Ticket, headers ht
 // Name returns the service's name.
 func (h *Remote) Name() string { return h.ticket.Name }
 
-// Prepare asks the service to prepare its hold. tickets contains the run's latest tickets, which tell each service the
-// last call to include. See Exchange.Run for the results.
+// Prepare asks the service to prepare its hold. The tickets must be the run's latest, because each service prepares its
+// work up to the call that its ticket identifies. See Exchange.Run for the return values.
 func (h *Remote) Prepare(from *Sender, tickets wire.Tickets) (wire.Reply, wire.Response, error) {
 	return h.ending(from, tickets, wire.Prepare).Run(from.Ctx)
 }
@@ -59,7 +59,7 @@ func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange
 	return Exchange{From: from, Send: h.send, Method: http.MethodOptions, Header: h.header, Repeatable: true, Tickets: tickets, end: end}
 }
 
-// DropAll asks services to roll back their holds, and waits for maxWait or dropTimeout, whichever is longer. If a
+// DropAll asks services to roll back their holds, and waits for up to maxWait or dropTimeout, whichever is longer. If a
 // service is unreachable, its database's agent ends the hold instead.
 //
 // The run may continue, and write something based on what a dropped hold read. That could lose an update, because the
@@ -79,7 +79,7 @@ func DropAll(holds []*Remote, maxWait time.Duration) {
 			case !h.begunBy.Reads.WriteMayFollow(): // the run will not write again, so the reads do not matter
 			case response.Value == wire.ReceiptList(nil) && !response.Malformed: // the service confirmed the rollback
 				h.begunBy.Reads.Add(response.Reads)
-			default: // without the list, any later write could lose an update
+			default: // the reads are unknown, so any later write could lose an update
 				h.begunBy.Reads.MarkUnknown()
 			}
 		}()

@@ -28,7 +28,7 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 		return scope.Failures.Fail(hasEnded())
 	}
 
-	// The sender never saw the later steps succeed, so their work must not commit. Fail if the ticket's own step has
+	// The caller never saw the later steps succeed, so their work must not commit. Fail if the ticket's own step has
 	// already been rolled back, if the hold has ended, or if the rollback fails.
 	i := h.indexOf(id)
 	if i < 0 || h.ctx.Err() != nil || !h.rewind(i+1) {
@@ -41,8 +41,8 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 
 // AddStep records the request as a step. Call it after EndCall. For the first step, remaining sets the hold's timeout.
 //
-// It returns the step's ticket, and a function that undoes the step in case the ticket is never sent. Both are nil if
-// there is nothing to hold.
+// It returns the step's ticket, and a function that undoes the step, for use if the ticket is never sent. Both are nil
+// if there is nothing to hold.
 func (h *Hold) AddStep(work Work, remaining time.Duration) (_ wire.Tickets, withdraw func()) {
 	if len(h.steps)+len(h.branches)+len(work.Remotes) == 0 {
 		return nil, nil
@@ -64,7 +64,7 @@ func (h *Hold) UndoCall() bool { return h.rewind(len(h.steps)) }
 func (h *Hold) UndoAll() { h.rewind(0) }
 
 // TakeOver empties the hold, and transfers its branches and the work of all steps to the request that will prepare
-// them. done is a special ticket for that request's response, which tells the caller that the hold is prepared.
+// them. That request responds with the special ticket done, which tells the caller that the hold is prepared.
 func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
 	for _, b := range h.branches {
 		b.handOverForPrepare(scope)

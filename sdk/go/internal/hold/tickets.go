@@ -8,9 +8,9 @@ import (
 )
 
 // A service that keeps its branch open between calls returns a ticket, a token that identifies the hold and its latest
-// call. Any service in the run may call that service next, so tickets travel in both directions: a request sends all
-// the tickets it knows with each call, and passes new tickets back in its own response. Once a hold is prepared, its
-// ticket is marked as done.
+// call. The next call may come from any other service in the run, so tickets travel in both directions: a request sends
+// all the tickets it knows with each call, and passes new tickets back in its own response. Once a hold is prepared,
+// its ticket is marked as done.
 
 // Remotes is a request's view of the holds in other services: their tickets, and the holds that this request must end.
 // It is safe for concurrent use, and the zero value is ready to use.
@@ -91,8 +91,8 @@ func (r *Remotes) CheckDone() *wire.Failure {
 	return nil
 }
 
-// ExpectsTickets reports whether the tickets that an application's call returned are plausible, given the tickets that
-// were sent with it. It rejects tickets for work that this request would never prepare:
+// ExpectsTickets reports whether the tickets returned by an application call are consistent with the tickets sent. It
+// returns false in the following cases, because this request would never prepare the work behind the returned tickets:
 //
 //   - The call did not ask for a hold at all.
 //   - A returned ticket carries a state instead of identifying a call. The states are "done", for a hold that is

@@ -8,10 +8,11 @@ package localtx
 // advisoryLocks tracks a branch's session locks across all its calls.
 type advisoryLocks struct {
 	kept    string // the locks that keep_locks has acquired so far, in that routine's own encoding
-	changed bool   // whether a statement may have taken or released a lock since then
+	changed bool   // whether a statement may have taken or released a lock since keep_locks last ran
 }
 
-// keepLocks runs before every statement. from is the connection, as the application sees it, that sent the statement.
+// keepLocks makes advisory locks outlast the application's unlock, and runs before every statement. The from parameter
+// is the application's handle for the connection that sent the statement.
 //
 // It calls keep_locks before a statement that takes or releases an advisory lock, so that an unlock cannot free the
 // lock. It calls the routine again before the following statement, to pick up a lock that has just been taken.

@@ -93,7 +93,7 @@ type callState struct {
 func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options branch.Options) (_ *Branch, err error) {
 	b := &Branch{scope: scope}
 	options.Savepoints = func(d *branch.Dialect) (statements []string) {
-		// TakeSlot is set only for a branch in a hold. There, each call gets a savepoint too, so that it can be
+		// TakeSlot is set only for a branch in a hold. There, each call also gets a savepoint, so that the call can be
 		// undone.
 		if held := options.TakeSlot != nil; held {
 			statements = []string{callSavepoint(1)}
@@ -124,8 +124,8 @@ func (b *Branch) EndWork() {
 	}
 	b.CompleteStatement()
 
-	// A query can fail in rows that the application never reads, so the application believes that it succeeded. Setting
-	// Lost makes the branch unusable, which prevents the prepare.
+	// A query can fail after returning some rows. If the application stops reading before the error, it believes that
+	// the query succeeded. Setting Lost makes the branch unusable, which prevents the prepare.
 	for _, s := range b.unseen {
 		if s.unseen.Load() {
 			b.Lost = cmp.Or(b.Lost, s.unseenFailure())
@@ -166,7 +166,7 @@ func (b *Branch) CommitOnePhase(ctx context.Context) error {
 func (b *Branch) close() []string {
 	// Do not let the pool's next user inherit a setting such as a role. That could happen in two ways:
 	//
-	//   - The application changed the session on a connection that it still holds, so it may not have reset it yet.
+	//   - The application changed the session on a connection that it still holds, and may not have undone the change.
 	//   - A call in a hold changed the session. The library restores the original values between calls, but the
 	//     restored values last only until the branch is prepared.
 	if b.session.resetIsPending() || b.IsHeld() && b.session.changed() {

@@ -53,7 +53,8 @@ func (b *Branch) EndCall() (lostLocks bool, _ error) {
 		b.history = max(b.history, mayHaveWritten)
 	}
 
-	// Restore PostgreSQL's settings along with the next statement, and MariaDB's or MySQL's user variables now.
+	// In PostgreSQL, the SQL that restores the settings is sent with the next statement. In MariaDB and MySQL, user
+	// variables are restored immediately.
 	if b.TracksSettings {
 		b.deferred = append(b.deferred, b.Dialect.Settings.EndCall())
 	}
@@ -94,7 +95,8 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	b.deferred = nil
 	b.shared = sharedReads{}
 
-	// The call may have written through a function or view, which the database remembers even after the rollback.
+	// The call may have written through a function or view. If so, the database will report that the branch has
+	// written, even after the rollback.
 	b.history = max(b.history, mayHaveWritten)
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false
@@ -102,17 +104,18 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	return b.Exec(ctx, append([]string{"ROLLBACK TO " + callSavepoint(depth)}, then...)...)
 }
 
-// checkReleasedLocks rejects a write that may rely on row locks that an earlier call has lost. For example, a handler
-// runs SELECT FOR UPDATE and ends its local transaction with a deferred Rollback. PostgreSQL releases the lock, so a
-// write in the next call could lose an update.
+// checkReleasedLocks rejects a write if an earlier call released row locks on which the write may rely. For example, a
+// handler runs SELECT FOR UPDATE and ends its local transaction with a deferred Rollback. PostgreSQL releases the lock,
+// so a write in the next call could lose an update.
 func (s *Statement) checkReleasedLocks() error {
 	b := s.branch
 	if !b.Dialect.RollbackReleasesLocks || !b.IsHeld() || !s.traits.Write {
 		return nil
 	}
 
-	// The scanner counts locking as writing, so a query that "writes" without containing DML is a locking read, such as
-	// SELECT FOR UPDATE. Tx.rollback uses these two flags to recognize a transaction that only locked rows.
+	// The SQL scanner counts locking as writing, so a query that "writes" without containing DML is a locking read,
+	// such as SELECT FOR UPDATE. Tx.rollback uses lockingRead and changedRows to recognize a transaction that only
+	// locked rows.
 	if s.traits.Read && !s.traits.ContainsDML {
 		s.tx.lockingRead = true
 		return nil

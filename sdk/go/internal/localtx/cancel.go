@@ -27,7 +27,8 @@ func (tx *Tx) signalEnded() {
 	}
 }
 
-// AwaitCancelled waits until all cancelled transactions have rolled back. It would deadlock in two situations:
+// AwaitCancelled waits until all cancelled transactions have rolled back. To avoid a deadlock, do not call it in these
+// cases:
 //
 //   - The goroutine holds the request lock (see turns.go), which the rollback needs.
 //   - The goroutine is executing a statement of the cancelled transaction. database/sql waits for that statement before

@@ -5,13 +5,13 @@ package localtx
 // implicit transaction, B.
 //
 // Normally A and B would use separate connections, but inside a run they share the branch's connection, and rolling
-// back to A's savepoint would undo B's work too. Only one transaction at a time, called the current transaction,
-// therefore has savepoints in the database. If A is current and B sends a statement, there are three cases:
+// back to A's savepoint would undo B's work too. For that reason, only one transaction at a time has savepoints in the
+// database. It is called the current transaction. If A is current and B sends a statement, there are three cases:
 //
 //   - A has not written, so it has nothing to roll back. A is suspended: it gives up its savepoints until its next
 //     statement, and B becomes current.
 //   - A has written, and began on the goroutine that is now running B, as in the example. Waiting for A would deadlock.
-//     If B only reads, it runs inside A's savepoint, where it sees A's uncommitted writes. The code calls this reading
+//     If B only reads, it runs inside A's savepoint, where it sees A's uncommitted writes. B is then said to run
 //     "beside" A. If B writes, the run fails, because A's rollback would undo that write.
 //   - A has written, and began on another goroutine. B waits for A to end. If the wait times out, a read runs beside A,
 //     and a write fails with a conflict.
@@ -62,8 +62,8 @@ func (tx *Tx) otherWriter() (*Tx, error) {
 }
 
 // awaitWriter waits until no other local transaction has uncommitted writes, and then returns nil. If waiting would
-// deadlock, or if a read has waited too long, it returns the transaction that has written instead. The statement can
-// then only run beside that writer.
+// deadlock, or if a read has waited too long, it instead returns the transaction with the uncommitted writes. The
+// statement can then only run beside that writer.
 func (s *Statement) awaitWriter() (*Tx, error) {
 	b := s.branch
 	for {
@@ -103,8 +103,8 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 // if the writer's rollback undoes it.
 func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
 
-// await waits up to d for the transaction to end. It releases the request lock meanwhile, because only one of the
-// request's statements can hold that lock, and the transaction needs it to make progress.
+// await waits up to d for the transaction to end. It releases the request lock while waiting, because the transaction
+// needs that lock to make progress.
 func (tx *Tx) await(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -152,9 +152,9 @@ func (tx *Tx) suspend() error {
 	// Restart write detection, so that the other transaction's writes are not attributed to this one.
 	tx.Restart()
 
-	// On resuming, the settings are reapplied first and the application's savepoints are recreated afterwards. If the
-	// original order was SAVEPOINT and then SET LOCAL, rolling back to that savepoint would no longer undo the setting.
-	// Mark such savepoints as inexact, so that an attempt to roll back to one fails the run.
+	// When the transaction resumes, its settings are reapplied first and the application's savepoints are recreated
+	// afterwards. If the original order was SAVEPOINT and then SET LOCAL, rolling back to that savepoint would no
+	// longer undo the setting. Mark such savepoints as inexact, so that an attempt to roll back to one fails the run.
 	for i := range tx.nested {
 		tx.nested[i].inexact = tx.nested[i].settingChanges != tx.settings.changes
 	}
@@ -236,7 +236,8 @@ func (s *Statement) endBeside() {
 		_ = tx.suspend()
 	case b.TracksSettings:
 		// A single statement has no settings to save, but it may have called a function that changed the session. The
-		// rollback below would silently undo that change, and the Suspend routine raises an error if there is one.
+		// rollback below would silently undo that change, so first call the Suspend routine, which raises an error if
+		// it finds one.
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
 

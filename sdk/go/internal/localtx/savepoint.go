@@ -45,7 +45,7 @@ type Tx struct {
 	isolation string          // the requested level, or empty
 	goroutine string          // the goroutine that began it
 	ended     chan struct{}   // closed when the application ends it
-	ctx       context.Context // rolls it back when cancelled; may be nil
+	ctx       context.Context // cancelling this context rolls the transaction back; may be nil
 	start     savepoint       // the point to which Rollback returns
 	nested    []savepoint     // the application's savepoints, such as GORM's and pgx's nested transactions
 
@@ -74,8 +74,8 @@ type savepoint struct {
 	readsBeside    int // the number of reads by other transactions that could see this one's writes
 	settingChanges int // the number of statements that changed a setting
 
-	// inexact means that the transaction changed settings after this savepoint, and was then suspended. Rolling back to
-	// the recreated savepoint would not undo those changes.
+	// inexact means that the transaction changed settings after this savepoint, and was then suspended. The savepoint
+	// is recreated when the transaction resumes, so rolling back to it would not undo those changes.
 	inexact bool
 }
 
@@ -200,7 +200,7 @@ func (tx *Tx) rollback() error {
 	b.releasedLocks = b.releasedLocks || onlyLocked
 
 	tx.rewind(tx.start)
-	if b.session.unknownSetter == tx { // the rollback undoes a SET LOCAL that the library could not have reverted
+	if b.session.unknownSetter == tx { // the rollback undoes a SET LOCAL that the library cannot revert itself
 		b.session.unknownSetter = nil
 	}
 	if b.current != tx { // only the current transaction can have written
@@ -218,9 +218,9 @@ func (tx *Tx) leave() {
 	b.open = slices.DeleteFunc(b.open, func(other *Tx) bool { return other == tx })
 }
 
-// rewind accounts for what happened after the savepoint and cannot be undone by the database. Calls and callbacks are
-// marked as rolled back, which the request checks before it prepares. If another transaction may have read the writes
-// that are being undone, the request can no longer succeed.
+// rewind handles the effects that the database cannot undo when it rolls back to the savepoint. Later calls and
+// callbacks are marked as rolled back, and the request checks those marks before it prepares. If another transaction
+// may have read the writes that are being undone, the request can no longer succeed.
 func (tx *Tx) rewind(to savepoint) {
 	// Read-only transactions routinely end with a rollback, which does not mean that their calls should be undone.
 	if !tx.ReadOnly && !tx.implicit {
@@ -232,7 +232,8 @@ func (tx *Tx) rewind(to savepoint) {
 }
 
 // countWriter counts the local transactions that write, once each. In PostgreSQL, each of them is a subtransaction, and
-// too many subtransactions slow down other sessions. At that limit, the request is flagged to log a warning.
+// too many subtransactions slow down other sessions. When the count reaches the number that PostgreSQL caches per
+// session, the request is flagged to log a warning.
 func (tx *Tx) countWriter() {
 	if tx.sentWrite {
 		return

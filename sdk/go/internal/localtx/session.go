@@ -46,8 +46,8 @@ type sessionState struct {
 	changes   int     // the number of statements that have changed the session
 	changedBy *Handle // the handle that made the latest change in this request, or nil
 
-	// unknownSetter is the transaction that changed a local setting whose name the SQL does not reveal, as with
-	// set_config and a computed name. The library cannot revert that setting for the next transaction. It may be nil.
+	// unknownSetter is the transaction that changed an unidentified local setting, for example by calling set_config
+	// with a computed name, or nil if there is none. The library cannot revert that setting for the next transaction.
 	unknownSetter *Tx
 
 	// unrestorable means that the library cannot revert some change, so no further call in the hold may use the branch.
@@ -65,7 +65,8 @@ func (s *sessionState) resetIsPending() bool {
 }
 
 // attach runs on a handle's first use, at the point where the application would normally get a fresh connection. It
-// accepts the session's present state as the handle's starting state, and checks that the tenant is the same.
+// accepts the session's present state as the handle's starting state, and checks that the handle's tenant matches the
+// branch's.
 func (b *Branch) attach(ctx context.Context, h *Handle) error {
 	if h.attached {
 		return nil
@@ -77,8 +78,7 @@ func (b *Branch) attach(ctx context.Context, h *Handle) error {
 
 // use records a statement, and returns a failure if it would inherit another handle's or transaction's session state.
 func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failure {
-	// Another handle has either changed the session since h last used it, or made a change earlier and not yet reset
-	// it.
+	// Fail if another handle has changed the session since h last used it, or has yet to reset an earlier change.
 	if h.changes != s.changes || s.resetIsPending() && s.changedBy != h {
 		return Overlap("one changed the session state, which the other would inherit")
 	}

@@ -17,7 +17,7 @@ type localSettings struct {
 	changes   int    // the number of statements in the transaction that have changed a setting
 }
 
-// saveSettings returns the SQL that records the present values of settings before a statement changes them. local and
+// saveSettings returns the SQL that records the current values of settings before a statement changes them. local and
 // session name the settings that the statement changes for the transaction and for the session.
 func (tx *Tx) saveSettings(local, session []string) []string {
 	// Session-level changes need to be saved only in a hold, where another call may follow.
@@ -31,7 +31,7 @@ func (tx *Tx) saveSettings(local, session []string) []string {
 }
 
 // keepSettings tells the stored routines that the application deliberately changed these session settings. Otherwise,
-// they would take a new value for a hidden change by a function, and fail the run. This is needed even if
+// the routines would assume that a stored function had made the change, and would fail the run. This is needed even if
 // TracksSettings is false, because role and search_path are checked before every prepare. If the SQL fails, the branch
 // becomes unusable.
 func (tx *Tx) keepSettings(session []string) {
@@ -48,7 +48,7 @@ func (tx *Tx) keepSettings(session []string) {
 	}
 }
 
-// resumeSettings returns the SQL to send after the savepoint with which a transaction starts or resumes. It reapplies
+// resumeSettings returns the SQL that follows the savepoint when a transaction starts or resumes. The SQL reapplies
 // any suspended settings, and makes the savepoint read-only if readOnly or the session's default requires that.
 func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	d := tx.branch.Dialect
@@ -83,8 +83,8 @@ func (tx *Tx) suspendSettings() error {
 }
 
 // endSettings reverts the SET LOCAL values of a committing transaction. To save a round trip, the SQL is sent with the
-// next savepoint or the prepare. Consecutive queries that share one savepoint (see sharedreads.go) skip this, and have
-// their settings checked once when that savepoint is released.
+// next savepoint or the prepare. Consecutive queries that share one savepoint (see sharedreads.go) skip this step.
+// Instead, the library verifies that they changed no settings when that savepoint is released.
 func (tx *Tx) endSettings() {
 	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())

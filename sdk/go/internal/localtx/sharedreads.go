@@ -6,9 +6,9 @@ package localtx
 // first writes.
 //
 // If one read fails, rolling back to the shared savepoint also undoes the earlier reads. That is harmless unless one of
-// them wrote without its SQL showing it, for example through a view that calls a function. After such a rollback, the
-// library therefore asks PostgreSQL whether the branch has ever written. The branch had not written before these reads,
-// so a yes means that a write was undone, and the run fails.
+// them made a write that is not apparent from its SQL, for example through a view that calls a function. After such a
+// rollback, the library therefore asks PostgreSQL whether the branch has ever written. The branch had not written
+// before these reads, so if it has now, the rollback undid a write, and the run fails.
 
 import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -104,9 +104,9 @@ func (s *Statement) endSharedRead() {
 	}
 }
 
-// closeSharedReads ends the sharing, and returns the SQL to send after the savepoint is released. A view can change a
-// setting as well as write. After a single read, the settings are restored as after any local transaction. After
-// several, a change is an error, because the later reads may have run with the wrong setting.
+// closeSharedReads ends the sharing, and returns the SQL to send after the savepoint is released. Even a plain read can
+// change a setting, through a view that calls a function. After a single read, the settings are restored as after any
+// local transaction. After several, a change is an error, because the later reads may have run with the wrong setting.
 func (b *Branch) closeSharedReads() []string {
 	count := b.shared.count
 	b.shared = sharedReads{}

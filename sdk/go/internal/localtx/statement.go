@@ -34,7 +34,8 @@ var (
 type Statement struct {
 	Ctx  context.Context // the statement's context, which is also cancelled when the request ends
 	Conn branch.Conn
-	// Rows must be set by the adapter if the result is still open when it returns. The rows must then call End.
+	// Rows must be set by the adapter if the result is still open when it returns. In that case, Rows is responsible
+	// for calling End.
 	Rows interface {
 		// Buffer reads the rest of the result into memory, and ensures that End has been called.
 		Buffer()
@@ -42,7 +43,7 @@ type Statement struct {
 
 	branch  *Branch
 	tx      *Tx
-	traits  sqltext.Traits // what the SQL text shows that the statement may do
+	traits  sqltext.Traits // what the statement may do, judging by its SQL text
 	nested  []savepoint    // the savepoints that tx will have if the statement succeeds
 	beside  bool           // it runs inside another transaction's savepoint; see overlap.go
 	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
@@ -146,7 +147,8 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Make sure that it does not rely on row locks that an earlier call lost, or on an outdated snapshot.
+	// Make sure that the statement does not rely on an outdated snapshot, or on row locks that an earlier call released
+	// by rolling back its local transaction.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}
@@ -226,7 +228,7 @@ func (s *Statement) record() error {
 
 	if traits.Write {
 		// In a read-only transaction, a statement such as CALL may or may not really write. Take a baseline of the
-		// session's write counters, so that the commit can tell.
+		// session's write counters, so that a write can be detected at commit.
 		if tx.needsReadOnlyCheck() {
 			if err := b.BeforeRead(&tx.Writes); err != nil {
 				return err
@@ -241,8 +243,8 @@ func (s *Statement) record() error {
 	}
 
 	// The statement looks like a read, but may write through a stored function. BeforeRead takes the baseline for
-	// detecting that. A single statement needs no baseline of its own if it is allowed to write and no other
-	// transaction is open, because only the request as a whole will be checked.
+	// detecting that. An autocommit statement needs no baseline of its own if it is allowed to write and no other
+	// transaction is open, because only the request as a whole will be checked for writes.
 	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone {
 		return b.BeforeRead(nil)
 	}
@@ -339,7 +341,7 @@ func (s *Statement) assessError() {
 	}
 
 	// This is a driver error. The driver may have sent nothing, for example after an argument type error, or may have
-	// closed the connection to interrupt the statement. Check now, while the cause is still known.
+	// closed the connection to interrupt the statement. Test the connection now, while the cause is still known.
 	interrupted := errors.Is(s.err, context.DeadlineExceeded) || errors.Is(s.err, context.Canceled)
 	if !interrupted && !b.Dialect.ErrorAborts {
 		return

@@ -10,7 +10,7 @@ import (
 )
 
 // A handler may send statements from several goroutines, but a branch has only one connection. The statements therefore
-// take turns by acquiring a per-request lock, the request lock. A statement counts as admitted from the moment it
+// take turns by acquiring the request lock. A statement counts as admitted from the moment it
 // starts waiting for that lock. A request ends in two stages: first it admits no new statements and lets the admitted
 // ones finish, and then it rejects everything.
 
@@ -46,7 +46,7 @@ func (t *Turns) Active() bool {
 	return !t.ending && t.ctx.Err() == nil
 }
 
-// Err returns why the request accepts no more work, or nil.
+// Err returns an error if the request accepts no more work.
 func (t *Turns) Err() error { return t.IfActive(func() error { return nil }) }
 
 // IfActive calls f if the request still accepts work. The request cannot end while f runs, so f must not block.
@@ -60,15 +60,15 @@ func (t *Turns) IfActive(f func() error) error {
 	return f()
 }
 
-// interruption returns why admitted work cannot continue, or nil.
+// interruption returns an error if admitted work cannot continue.
 func (t *Turns) interruption() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.refusal(t.ended)
 }
 
-// refusal returns why work is rejected, or nil. tooLate says whether the request has ended as far as this work is
-// concerned: pass t.ending for new work, and t.ended for admitted work. The caller must hold mu.
+// refusal returns an error if the work must be rejected. tooLate says whether the request has ended as far as this work
+// is concerned: pass t.ending for new work, and t.ended for admitted work. The caller must hold mu.
 func (t *Turns) refusal(tooLate bool) error {
 	cause := t.ctx.Err()
 	if failure := t.failures.Failure(); failure != nil {
@@ -109,7 +109,7 @@ func (t *Turns) InTurn(ctx context.Context, f func() error) error {
 	return f()
 }
 
-// MayContinue returns nil if admitted work with this context may continue, and otherwise the reason why not.
+// MayContinue returns an error if admitted work must stop, because the request has failed or ended, or ctx is done.
 func (t *Turns) MayContinue(ctx context.Context) error {
 	if err := t.interruption(); err != nil {
 		return err

@@ -20,8 +20,8 @@ import (
 // its branches open between calls, they belong to the hold, and the request only borrows them.
 
 // Branches contains a request's database transactions, one branch per pool. The exported methods are safe for
-// concurrent use. Methods that access list or hold require the request lock, which makes the request's statements run
-// one at a time. Turns.InTurn calls a function with that lock held.
+// concurrent use. Methods that access the list or hold field require the request lock, which makes the request's
+// statements run one at a time. Turns.InTurn calls a function with that lock held.
 type Branches struct {
 	scope     *localtx.Scope
 	effects   *Effects // the request's record of calls, callbacks and receipts
@@ -115,7 +115,7 @@ func (bs *Branches) HasConnection(ctx context.Context, p *branch.Pool) (has bool
 // HasManySubtransactions reports whether a branch has created enough subtransactions to slow down other sessions.
 func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtransactions.Load() }
 
-// WarnOfSubtransactions logs a warning about too many subtransactions. who names the route or transaction.
+// WarnOfSubtransactions logs a warning about too many subtransactions. The who argument names the route or transaction.
 func WarnOfSubtransactions(who string) {
 	log.Printf("concordat: %s wrote data in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. Until "+
 		"it ends, the snapshots of other sessions are slower, especially on standbys: put one local transaction around the loop, or write in a batch; see "+
@@ -179,7 +179,7 @@ func (bs *Branches) RaiseIsolation(level string) error {
 	})
 }
 
-// endWork ends the application's use of the branches, and returns why one of them cannot be prepared, or nil.
+// endWork ends the application's use of the branches, and returns a failure if any of them cannot be prepared.
 func (bs *Branches) endWork() (lost *wire.Failure) {
 	for _, b := range bs.list {
 		b.EndWork()
@@ -244,8 +244,8 @@ func (bs *Branches) leaveHold() {
 	bs.list = nil
 }
 
-// branchToPoll selects the branch that a service polls to learn the outcome for its callbacks. It prefers a branch that
-// wrote, because a read-only branch may be on a replica that cannot prepare.
+// branchToPoll selects the branch whose outcome a service polls to decide which callbacks to run. It prefers a branch
+// that wrote, because a read-only branch may be on a replica that cannot prepare.
 func (bs *Branches) branchToPoll() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {

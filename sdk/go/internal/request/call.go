@@ -75,7 +75,8 @@ func (c Call) Do(ctx context.Context) error {
 	return nil
 }
 
-// Undelivered reports that the application received an error after Do had accepted the response with these receipts.
+// Undelivered reports that Do accepted a response but the application received an error, for example while reading the
+// body. The receipts identify the response.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	if r := From(ctx); r != nil {
 		r.Effects.setUndelivered(slices.Concat(c.Redirects, receipts), cause)
@@ -95,8 +96,8 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		return cs.sender.Failures.Fail(f)
 	}
 
-	// Register the call before sending it. From now on, a service may have a branch of this run even if no response
-	// arrives, which is what Exposed records.
+	// Register the call before sending it. Exposed records that a service may now have a branch of this run, even if no
+	// response arrives.
 	e := &effect{}
 	begin := func(sum *Summary) {
 		sum.Exposed = true
@@ -107,8 +108,9 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 	}
 
 	// Each request in a redirect chain is a separate call here, but the application sees only the last result. The
-	// adapter assumed that the HTTP client had rejected the preceding redirects, and this call proves otherwise. If
-	// this call fails, the work of the whole chain is discarded.
+	// adapter cannot tell whether the HTTP client will follow a redirect, so it reports each one as undelivered. This
+	// call shows that the client did follow them, so cancel those reports. If this call fails, the work of the whole
+	// chain is discarded.
 	cs.effects.setUndelivered(c.Redirects, nil)
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
@@ -127,7 +129,7 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 	switch {
 	case len(cs.sender.Keys) == 0:
 		return wire.RollbackOnly("a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
-	case c.CrossOrigin: // the signed header is a credential, with which that host could call any of our services
+	case c.CrossOrigin: // the other origin could use the signed header to call any of our services
 		return wire.RollbackOnly("a redirect leads to another origin, which must not receive the transaction's signed header; "+
 			"call that URL directly, with concordat.Outside if its work may commit independently", nil)
 	case cs.sender.Holding && c.EndHold == nil:
@@ -227,7 +229,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 		// The call failed, but the application may act on what it read, as after a 404. Keep the tickets, so that the
 		// next call continues in the same database transaction.
 		return callResult{tickets: response.Tickets, readOnly: true}, nil
-	case !wire.Succeeded(status): // the application sees a failure, so nothing of this call may commit
+	case !wire.Succeeded(status): // the application sees a failure, so none of the call's work may commit
 		return callResult{}, nil
 	case wire.Moved(status) && unsigned: // a router redirected the call before any handler ran
 		return callResult{}, nil
@@ -261,7 +263,7 @@ func missingReceipt() *wire.Failure {
 		"around the service's router, bypass any cache for requests with the Concordat-Transaction header, or make the call with concordat.Outside if its work may commit independently"}
 }
 
-// addResult records the result of a call, and returns the failure that this causes, or nil.
+// addResult records the result of a call, and returns a failure if that result prevents the run from committing.
 func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
 	cs.effects.addResult(e, result)
 	if f := cs.remotes.AddTickets(result.tickets); f != nil {

@@ -18,7 +18,7 @@ import (
 // AfterCommit registers f to run if both the run and any enclosing local transaction commit.
 func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false) }
 
-// AfterRollback registers f to run if the run or an enclosing local transaction rolls back.
+// AfterRollback registers f to run if either the run or an enclosing local transaction rolls back.
 func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true) }
 
 // addCallback registers f together with the current goroutine, which Effects.RollBack uses to check that the callback
@@ -77,7 +77,7 @@ func RunCallbacks(callbacks []hold.Callback, committed bool) {
 	}
 }
 
-// LogPanic recovers from a panic in a transaction's callback and logs it. It must be deferred.
+// LogPanic recovers from a panic in a transaction's callback and logs it. Call it with defer.
 func LogPanic(id string) {
 	if p := recover(); p != nil {
 		log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
@@ -122,7 +122,7 @@ func rolledBack(id string, callbacks []hold.Callback) {
 	}
 }
 
-// watch runs the callbacks of a service in the background, once its prepared branch is settled.
+// watch runs a service's callbacks in the background, once the prepared branch b is settled.
 func watch(id string, b *localtx.Branch, callbacks []hold.Callback) {
 	inBackground(id, func() {
 		if committed, known := b.AwaitOutcome(); known {

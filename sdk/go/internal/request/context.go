@@ -10,9 +10,9 @@ import (
 )
 
 // The library finds a statement's transaction through its context. If the application passes context.Background() by
-// mistake, the statement would commit immediately, even if the transaction later rolled back. To catch this, the
-// library also marks the contexts that legitimately have no transaction. A strict pool, which is the default, rejects
-// any unmarked context. A lenient pool logs it instead, unless the goroutine is known to be in a run.
+// mistake, the statement could commit immediately and survive a rollback of the transaction. To catch this, the library
+// also marks the contexts that legitimately have no transaction. A strict pool, which is the default, rejects any
+// unmarked context. A lenient pool rejects it only if the goroutine is known to be in a run, and otherwise logs it.
 
 // key is the context key for the transaction state. Its value is a *Request, outside{} or an *ordinary, and the
 // innermost value wins.

@@ -17,7 +17,7 @@ import (
 //
 //   - A handler begins a local transaction, calls a service that writes, and then rolls back. The rollback undoes the
 //     handler's own statements, but not the service's prepared branch.
-//   - A service succeeds and the library accepts its receipts, but the response body breaks off. The application sees
+//   - A service succeeds and the library accepts its receipts, but the response body is cut off. The application sees
 //     an error and may repeat the call, although the first call's work is going to commit.
 //
 // Before the request prepares, Request.check looks for both situations and fails the run if it finds one.
@@ -116,7 +116,7 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 
 	// A failed one-phase commit leaves nothing to roll back, but the cluster should still hear about it. The database
 	// may be refusing all branches because it has restarted or failed over, and the caller's message prompts the leader
-	// to check.
+	// to check that database.
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
@@ -152,9 +152,9 @@ func (es *Effects) RollBack(from int, goroutine string) {
 	defer es.mu.Unlock()
 
 	for _, e := range es.list[from:] {
-		// A callback from another goroutine may be part of this transaction, or may be unrelated work that happened at
-		// the same time. Running it could announce a change that was undone, and discarding it could lose a valid one,
-		// so the request must not succeed.
+		// A callback from another goroutine may belong to this transaction or to unrelated concurrent work. Running it
+		// could announce a change that was undone, and discarding it could leave a committed change unannounced, so the
+		// request must not succeed.
 		if e.callback != nil && !e.rolledBack && e.goroutine != goroutine {
 			es.failures.ForbidSuccess(localtx.Overlap("one was rolled back after another goroutine had called AfterCommit or AfterRollback"))
 		}
@@ -192,8 +192,8 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	return hadWork
 }
 
-// setUndelivered records that the application received the error cause instead of one or more responses, which are
-// identified by their Concordat-Receipts headers. A nil cause clears an earlier error.
+// setUndelivered records that one or more responses never reached the application, which received an error (cause)
+// instead. The responses are identified by their Concordat-Receipts headers. A nil cause clears an earlier error.
 func (es *Effects) setUndelivered(headers []string, cause error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()

@@ -12,9 +12,9 @@ import (
 )
 
 // This file ends a request. When the handler or transaction function succeeds, the library first checks that a commit
-// would match what the application saw: for example, no call may still be in progress. It then asks the services in
-// which the request began holds to prepare, and prepares the request's own branches. If a check fails, the work is
-// rolled back.
+// would match what the application saw: for example, no call may still be in progress. It then prepares any holds that
+// the request began in other services, followed by the request's own branches. If a check fails, the work is rolled
+// back.
 
 // MaxReceipts is the maximum number of branches in a run.
 const MaxReceipts = 64
@@ -94,8 +94,8 @@ func (r *Request) checkBranchCount() error {
 }
 
 // mayCommitInOnePhase reports whether the caller allows a one-phase commit, and the run consists of a single branch
-// with no calls (Exposed) or payloads (L16). Serializable runs never qualify, because only a prepared branch can be
-// checked for serializability across databases.
+// with no calls or payloads (rule L16). Any call sets Summary.Exposed. Serializable runs never
+// qualify, because only a prepared branch can be checked for serializability across databases.
 func (r *Request) mayCommitInOnePhase() bool {
 	sum := r.Effects.Summary()
 	return r.config.OnePhase && !r.IsSerializable() && len(r.Branches.list) == 1 && !sum.Exposed && len(sum.Payloads) == 0
@@ -123,8 +123,8 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// A database that one call read and another branch wrote could lose an update. This was checked after each call,
-	// but only now do we know which databases the request itself wrote to.
+	// An update could be lost if one call read from a database and another branch wrote to it. This was checked after
+	// each call, but only now do we know which databases the request itself wrote to.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}
@@ -151,7 +151,7 @@ func (r *Request) Settle(commit bool) error {
 	return r.Branches.each(branch.StepTimeout, func(b *localtx.Branch, ctx context.Context) error { return b.Settle(ctx, commit) })
 }
 
-// Close cancels the context, rolls back what is not prepared, and returns all connections to their pools. Settle still
+// Close cancels the context, rolls back unprepared branches, and returns all connections to their pools. Settle still
 // works afterwards, on other connections.
 func (r *Request) Close() {
 	r.unwatch()

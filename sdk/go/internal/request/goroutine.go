@@ -11,8 +11,8 @@ import (
 )
 
 // If a handler passes the wrong context to a call or statement, that work commits outside the transaction. As a safety
-// net, the library records which goroutines are executing a run, and rejects work on those goroutines whose context
-// carries no run.
+// net, the library records which goroutines are executing a run, and rejects any call or statement that they make with
+// a context that carries no run.
 
 // claims maps the id of each goroutine that is running a handler or transaction function to its *Request. claimCount
 // counts the active claims, so that CheckLostContext can return quickly if there are none.
@@ -40,7 +40,7 @@ func (r *Request) ClaimGoroutine() (release func()) {
 }
 
 // CheckLostContext returns an error if ctx contains no run although this goroutine is executing one, because the work
-// would then commit on its own. It protects outgoing calls and pools with the Lenient option, which otherwise accept
+// would then commit on its own. It is needed for Lenient pools and for outgoing calls, both of which otherwise accept
 // any context.
 //
 // Identifying the goroutine requires a stack trace, so the cheaper checks come first.

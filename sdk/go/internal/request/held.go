@@ -19,8 +19,8 @@ import (
 func (in *Incoming) enterHold(holder *hold.Holder) error {
 	r := in.request
 
-	// Admit decides whether to use a hold. If it declines although the caller asked for one, a second call to this
-	// service will fail, and SecondCallAdvice gives the reason for that error message.
+	// Admit decides whether to use a hold. If the caller asked for one and Admit declines, a second call to this
+	// service will fail. SecondCallAdvice is added to that call's error to explain why there was no hold.
 	admission, f := holder.Admit(r.config.Run)
 	if f != nil {
 		return r.Failures.Fail(f)
@@ -54,8 +54,9 @@ func (in *Incoming) enterHold(holder *hold.Holder) error {
 
 // keepCall adds the work of a successful request to its hold.
 func (in *Incoming) keepCall() error {
-	// If an earlier call lost its row locks, a write in this call could lose an update. Ordinary writes were already
-	// rejected when they were sent, but a write inside a stored function can only be detected now.
+	// In PostgreSQL, rolling back a local transaction releases its row locks. If an earlier call released locks that
+	// the caller still relies on, a write in this call could cause a lost update. In that case, ordinary writes have
+	// already been rejected, but a write inside a stored function cannot be detected until now.
 	for _, b := range in.request.Branches.list {
 		if err := b.CheckHiddenWrite(); err != nil {
 			return err
@@ -97,7 +98,8 @@ func (in *Incoming) keepFailedCall() error {
 		r.Calls.unconfirmed.Store(true)
 
 		// Clear the tickets, and roll back the holds that this request began. Each service replies with the databases
-		// that it had read. If a reply is missing, a later write could lose an update unnoticed, so the run fails.
+		// that it read, so that the run can reject later writes to them. If a reply is missing, a lost update could go
+		// unnoticed, so the run fails.
 		r.Calls.remotes.SetReturned()
 		hold.DropAll(r.Calls.remotes.Take(), r.Remaining())
 		if f := r.scope.Reads.Failure(); f != nil {
@@ -105,7 +107,7 @@ func (in *Incoming) keepFailedCall() error {
 		}
 	}
 
-	// Run the request's AfterRollback callbacks, and record it as a read-only step.
+	// Run the request's AfterRollback callbacks, and record the request as a read-only step.
 	rolledBack(r.ID, r.Effects.TakeCallbacks())
 	r.Effects.forgetCalls()
 	return in.addStep(true)

@@ -78,7 +78,7 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 	return false
 }
 
-// Matched reports the pattern that the framework's router has matched.
+// Matched records the pattern that the framework's router has matched.
 func (in *Incoming) Matched(pattern string) { in.pattern = pattern }
 
 // isFirstWarning reports whether this is the first warning on the topic for the request's method and URL pattern. If

@@ -15,8 +15,9 @@ import (
 // would commit outside the transaction. With the Lenient option, the pool executes the statement and logs where it came
 // from. This lets developers find and fix such call sites while migrating an existing application.
 
-// seenStacks contains the call stacks that have used a lenient pool without a context, so that each is symbolized only
-// once. loggedCallSites contains the resulting call sites. One call site can produce several stacks inside an ORM.
+// seenStacks contains the call stacks of the statements that lacked a request's context, so that each stack is
+// symbolized only once. loggedCallSites contains the call sites that have been logged. Both are needed because one call
+// site can produce several stacks inside an ORM.
 var seenStacks, loggedCallSites sync.Map
 
 type stack [64]uintptr

@@ -9,9 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// If the run uses WithHold, a called service keeps its branch open and returns a ticket, a token that identifies the
-// hold, instead of a receipt. Before the run can commit, each hold must be prepared with one more request, sent as
-// OPTIONS to the URL of the first call. The request that made that first call is responsible for sending it.
+// If the run uses WithHold, a called service keeps its branch open and returns a ticket (a token that identifies the
+// hold) instead of a receipt. Before the run can commit, each hold must be prepared with one more request, sent as
+// OPTIONS to the URL of the first call. Whoever made that call sends the OPTIONS request: if A calls B and B calls C, A
+// sends it to B, and B sends it to C.
 
 // noteNewHold checks whether a call began a new hold in the service that it reached. If so, it saves the call's address
 // and headers for the request that will end the hold.
@@ -46,8 +47,8 @@ func (cs *Calls) prepareRemoteHolds() error {
 		}
 	}
 
-	// Only the caller can verify that every hold in the run is prepared. A service also knows tickets for holds that
-	// other requests began, and those may be prepared later.
+	// Only the caller can verify that every hold in the run is prepared. A service cannot, because some of its tickets
+	// identify holds that other requests began and may not have prepared yet.
 	if cs.inService {
 		return nil
 	}
@@ -78,7 +79,8 @@ func (cs *Calls) prepareRemote(h *hold.Remote) error {
 	case cs.sender.Serializable && !response.Serializable:
 		failure = wire.RollbackOnly("the service "+h.Name()+" prepared its work without confirming that it is serializable; upgrade its library", nil)
 	default:
-		// The hold is prepared. Also record the databases in which it only read, for the lost update check.
+		// The hold is prepared. Also record the databases that it only read, because a later write to one of them could
+		// lose an update.
 		cs.sender.Reads.Add(response.Reads)
 		failure = cs.addResult(result, &effect{})
 	}

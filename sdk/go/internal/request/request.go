@@ -53,8 +53,9 @@ func Start(ctx context.Context, config Config) *Request {
 	r.deadline.at = time.Now().Add(config.Run.Timeout)
 	ctx, r.cancel = context.WithDeadline(context.WithValue(ctx, key{}, r), r.deadline.at)
 
-	// A handler whose own request has no transaction is beginning one. Count the run while it lasts, so that pools can
-	// reject statements that use the handler's context by mistake (see ForPool).
+	// If a handler that was called outside a transaction begins its own, it has two contexts: its original one and the
+	// run's. Count the run while it lasts, so that pools can reject statements that use the original context by mistake
+	// (see ForPool).
 	if inOrdinaryRequest {
 		handler.runs.Add(1)
 		cancel := r.cancel
@@ -105,7 +106,7 @@ func (r *Request) Remaining() time.Duration { return r.deadline.remaining() }
 // Active reports whether the request is still open, even if it has failed.
 func (r *Request) Active() bool { return r.scope.Turns.Active() }
 
-// Err returns why the request accepts no more work, or nil.
+// Err returns an error if the request accepts no more work.
 func (r *Request) Err() error { return r.scope.Turns.Err() }
 
 // AskedToHold reports whether the run uses the hold option, as far as this process knows.

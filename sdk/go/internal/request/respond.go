@@ -69,8 +69,8 @@ func (in *Incoming) respond(status int) (string, error) {
 // wasReadOnly reports whether respond found that the request had nothing to commit.
 //
 // This matters when a handler fails but its framework sends status 200 anyway, as gin and Echo can. The caller then
-// believes that the work will commit, although it was rolled back. Withdraw must fail the run in that case, unless the
-// rollback lost nothing.
+// believes that the work will commit, although it was rolled back. Withdraw must fail the run in that case, unless
+// there was nothing to commit.
 func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failures.Failure() == nil }
 
 // prepareHold handles the caller's final request in a hold, which runs no handler. It prepares the work of all earlier
@@ -197,12 +197,13 @@ func (in *Incoming) failedResponse(f *wire.Failure) string {
 func (in *Incoming) sign(response wire.Response) string {
 	r := in.request
 
-	// List the databases that were read, at a level that prevents lost updates, by branches that have already ended.
-	// That protection ended with the branches, so the caller must not let the run write to these databases.
+	// An isolation level that prevents lost updates does so only while the branch is open. List the databases where a
+	// branch read at such a level and then ended, so that the caller can stop the run from writing to them.
 	response.Reads = r.Calls.ProtectedReads()
 
-	// The remaining fields only improve the caller's error messages and reports. For example, if two services that made
-	// no calls and used one pool each (Leaf) collide in a database, the caller knows that they share it.
+	// The remaining fields only improve the caller's error messages and reports. For example, Leaf means that the
+	// service made no calls and used at most one pool. If the branches of two such services collide, the caller knows
+	// that the services share a database.
 	response.Unavailable = r.Failures.Unavailable()
 	response.Service = in.service
 	response.Leaf = len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()

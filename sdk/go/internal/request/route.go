@@ -118,9 +118,9 @@ func newRouter(config ServiceConfig) (*router, error) {
 	return s, nil
 }
 
-// route finds the options for a request. Routers disagree about unusual paths, which a caller could exploit to join on
-// an unlisted route, or to bypass a route that requires a transaction. If two interpretations of the path lead to
-// different options, the transaction is therefore refused.
+// route finds the options for a request. Routers disagree about unusual paths, which a caller could exploit to run an
+// unlisted route in a transaction, or to bypass a route that requires a transaction. If two interpretations of the path
+// lead to different options, the transaction is therefore refused.
 func (s *router) route(method, escapedPath string, inTransaction bool) *routeEntry {
 	// Some routers, such as gin, treat %2F as a slash, and only some resolve "." and "..".
 	decoded, _ := url.PathUnescape(escapedPath)

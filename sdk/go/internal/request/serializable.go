@@ -2,8 +2,8 @@ package request
 
 // A serializable run may commit only if all its reads are validated, that is, checked for conflicts with concurrent
 // transactions. Validation happens when a branch is prepared, so even a branch that only read must produce a receipt
-// (L17). Failed calls make this difficult. If a GET returns 404, the service rolls back its branch, yet the caller may
-// act on the answer by sending a POST.
+// (L17). Failed calls make this difficult. If a GET returns 404, the service rolls back its branch, so the read is
+// never validated. Yet the caller may act on the answer by sending a POST.
 //
 // A service therefore marks a response as serializable only if all the reads that it is based on will be validated. A
 // request that receives an unmarked response can no longer succeed, and does not mark its own response. This rule also
@@ -24,7 +24,7 @@ func (r *Request) IsSerializable() bool { return r.config.Run.Serializable }
 //
 // The route must declare SERIALIZABLE itself, because raising the level automatically could break a handler that is
 // correct at READ COMMITTED. In PostgreSQL, the handler would then read from a snapshot, and could miss the writes of
-// requests without a transaction, which stay at the lower level and are not checked for conflicts.
+// requests outside a distributed transaction. Those requests stay at the lower level and are not checked for conflicts.
 func (route Route) checkSerializable(method, path string) error {
 	if route.Independent {
 		return errors.New(independentInSerializable().Message)
@@ -46,7 +46,8 @@ func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kep
 	}
 
 	// Compare the work that the service listed with the work that we accepted. They differ if a gateway turned a
-	// success into an error. The service's branches are then left out of the commit, so its mark no longer applies.
+	// success into an error. The service's branches are then left out of the commit, so their reads will not be
+	// validated even if the response is marked as serializable.
 	ignoresWork := response.Value != wire.ReceiptList(kept.receipts) || len(response.Tickets) != len(kept.tickets)
 	if response.Serializable && !ignoresWork {
 		return
@@ -72,8 +73,8 @@ func (cs *Calls) forbidSuccessAfter(answer string) {
 }
 
 // confirmsLevel reports whether the response may be marked as serializable. keepsWork is true if the request's branches
-// were prepared or held, and false if they were rolled back. Reads that were rolled back cannot be validated, so such a
-// request qualifies only if it used no database and made no call.
+// were prepared or held, and false if they were rolled back. Reads that were rolled back cannot be validated, so a
+// request that rolled back qualifies only if it used no database and made no call.
 func (r *Request) confirmsLevel(keepsWork bool) bool {
 	hadWork := r.Branches.hasUsedPool() || r.Effects.Summary().Exposed // Exposed covers calls to other services
 	return r.IsSerializable() && !r.Calls.unconfirmed.Load() && (keepsWork || !hadWork)

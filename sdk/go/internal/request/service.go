@@ -94,8 +94,8 @@ func newAnswer(status int, receipts string, err error) *Answer {
 }
 
 // Join verifies a request's header and joins its transaction. If it returns an Answer, the adapter must send that
-// instead of running the handler. Otherwise the handler runs with the returned context, and the Joined is not nil if
-// the adapter must finish the request afterwards. See concordat.Service.Join for details.
+// instead of running the handler. Otherwise the handler runs with the returned context. If the returned Joined is not
+// nil, the adapter must use it to finish the request afterwards. See concordat.Service.Join for details.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, Joined, *Answer) {
 	transaction := headers[wire.TransactionName]
 

@@ -17,7 +17,8 @@ import (
 // database, and Require routes accept ordinary requests. Real transactions still need a key and a supported database.
 var TestMode atomic.Bool
 
-// joinTest implements Join for a request made inside a test-mode run. The handler shares that run's connections (L13).
+// joinTest implements Join for a request made inside a test-mode run. The handler shares that run's connections. See
+// "Test mode" in docs/design/libraries/caller.md.
 func (s *Service) joinTest(ctx context.Context, run *Request, method, path string) (context.Context, Joined, *Answer) {
 	route := s.router.route(method, path, true)
 	switch {

@@ -62,7 +62,7 @@ func (c LoggedCall) Duration() time.Duration { return cmp.Or(c.ended, time.Now()
 
 func (c LoggedCall) inProgress() bool { return c.ended.IsZero() }
 
-// lostResponse reports whether the response was lost, so the service may have done work that we do not know of.
+// lostResponse reports whether the response was lost, in which case the service may have done unreported work.
 func (c LoggedCall) lostResponse() bool {
 	return !c.inProgress() && c.response.Value == "" && (c.Status == 0 || Reply{Status: c.Status}.IsOutage())
 }
@@ -101,7 +101,7 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 
 	// The simplest case: another call's response names the same database.
 	if earlier := users(others, participant); len(earlier) > 0 {
-		if own.AskedToHold { // only the service knows why it has not used a hold
+		if own.AskedToHold { // only the service knows why it did not use a hold
 			return ""
 		}
 		return adviceForPair(earlier[0].response, second.response)

@@ -22,8 +22,8 @@ var (
 	ErrNotFound         = errors.New("concordat: not found")
 )
 
-// JobAdvice is appended to the errors and warnings about a missing or expired context, because a background job that
-// the request started is a common cause.
+// JobAdvice is appended to the errors and warnings about a missing or expired context, because they are often caused by
+// a background job that the request started.
 const JobAdvice = "For a background job, use concordat.AfterCommit or a job queue in the database, because the request's rows are not visible before the commit; only " +
 	"the queue survives a crash (see docs/guides/job-queues.md). Use concordat.Outside only for work that needs none of those rows and may commit independently"
 

@@ -7,8 +7,8 @@ import (
 
 // A Failure is an error that prevents the whole run from committing, even if the application ignores it. A service
 // reports it in its response header, for example as "failed conflict deadlock", and the caller reconstructs it from
-// there. Its kind determines whether the caller retries. If a request fails in several ways, a permanent failure takes
-// precedence over a conflict, since a retry would not help.
+// there. The kind of failure determines whether the caller retries. If a request fails in several ways, a permanent
+// failure takes precedence over a conflict, since a retry would not help.
 
 // kinds lists the kinds of failure in increasing precedence, and words contains their names in headers.
 var (
@@ -38,9 +38,9 @@ type Failure struct {
 	Message  string
 	Cause    error // may be nil
 
-	// At names the participant in which the failure occurred. A pool may not know its participant's name yet when a
-	// statement fails, and can look it up only after the rollback. In that case At is empty, and Pool supplies the name
-	// later.
+	// At names the participant in which the failure occurred. If the name was not configured, the pool may have to
+	// query it, which is possible only after the failed branch has rolled back. In that case At is empty, and Pool
+	// supplies the name later.
 	At   string
 	Pool interface{ ParticipantName() string }
 }

@@ -13,8 +13,8 @@ import (
 // example, a handler must not succeed after one of its local transactions has read writes that were then rolled back.
 // If the handler returns an error anyway, no harm is done, and its own error is reported unchanged.
 
-// Failures records a request's failures, and keeps the one with the highest precedence. The lower layers share it, so
-// they do not depend on the request itself. It is safe for concurrent use.
+// Failures records a request's failures, and keeps the one with the highest precedence. The request passes it to the
+// lower layers, so that they need not depend on the request itself. It is safe for concurrent use.
 type Failures struct {
 	failed      chan struct{}
 	unavailable atomic.Bool
@@ -112,7 +112,8 @@ func (fs *Failures) RunHasFailed() bool {
 }
 
 // MarkUnavailable records that a database or service was unable to take part. This does not fail the run, because the
-// application may continue without it. It lets the report distinguish an outage from a business error (L14).
+// application may continue without it. It lets the caller's diagnostic report distinguish an outage from a business
+// error (L14).
 func (fs *Failures) MarkUnavailable() { fs.unavailable.Store(true) }
 
 // Unavailable reports whether MarkUnavailable was called.

@@ -9,7 +9,7 @@ import (
 // This file validates the identifiers that appear in headers. They arrive over the network and end up in statements
 // such as PREPARE TRANSACTION, which accept no parameters, so their character sets are tightly restricted.
 
-// valid reports whether the length of s is between least and most, and s contains only ASCII letters, digits and
+// valid reports whether len(s) is in the range [least, most] and s contains only ASCII letters, digits and
 // characters from extra. Valid names are safe to embed in SQL literals.
 func valid(s string, least, most int, extra string) bool {
 	return least <= len(s) && len(s) <= most && !strings.ContainsFunc(s, func(c rune) bool {

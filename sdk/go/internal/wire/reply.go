@@ -31,14 +31,14 @@ type Reply struct {
 // A SendFunc sends one request through an adapter's client.
 type SendFunc func(context.Context, Try) Reply
 
-// IsRefusal reports whether the service has refused to join.
+// IsRefusal reports whether the service has refused to join the transaction.
 func (reply Reply) IsRefusal() bool {
 	_, refused := ParseRefusal(reply.Receipts)
 	return refused && reply.Status == http.StatusForbidden
 }
 
-// IsOutage reports whether the service was unable to take part. Status 500 is excluded, because many services use it
-// for business errors.
+// IsOutage reports whether the service was unable to take part in the transaction. Status 500 is excluded, because many
+// services use it for business errors.
 func (reply Reply) IsOutage() bool {
 	return reply.IsRefusal() || slices.Contains([]int{http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout}, reply.Status)
 }
@@ -59,10 +59,10 @@ func (reply Reply) Source() string { return fmt.Sprint(reply.target(), ": ", rep
 
 func (reply Reply) target() string { return cmp.Or(reply.Target, "the service") }
 
-// Succeeded reports whether the work of a response with this status may commit.
+// Succeeded reports whether a request's work may commit if its response has this status.
 func Succeeded(status int) bool { return 0 < status && status < http.StatusBadRequest }
 
-// Moved reports whether the status is a redirect that implies that no work was done. It excludes 302 and 303, which
+// Moved reports whether the status is a redirect that implies the handler did no work. It excludes 302 and 303, which
 // handlers often send after a write.
 func Moved(status int) bool {
 	return status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect

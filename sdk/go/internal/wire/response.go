@@ -6,17 +6,17 @@ import (
 	"strings"
 )
 
-// A service tells its caller what became of a request's work in the Concordat-Receipts header. The header consists of a
-// value followed by optional parameters, as in "1 RECEIPT;service=stock". The value lists the receipts of the prepared
-// branches, or reports a failure. Branches that are held open for later calls have no receipts yet, and are identified
-// by tickets in the hold parameter instead (see ticket.go).
+// A service uses the Concordat-Receipts header to tell its caller what became of a request's work. The header consists
+// of a value followed by optional parameters, as in "1 RECEIPT;service=stock". The value lists the receipts of the
+// prepared branches, or reports a failure. Branches that are held open for later calls have no receipts yet, and are
+// identified by tickets in the hold parameter instead (see ticket.go).
 
 // Response is a parsed Concordat-Receipts header.
 type Response struct {
 	Value string // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
 
-	// Reads lists the participants that were read by branches that have already ended, at an isolation level that
-	// promises to prevent lost updates. The run must not write to them, because that promise could not be kept.
+	// Reads lists the participants that the run must no longer write to. A branch read each of them at an isolation
+	// level that prevents lost updates, but that protection ended with the branch.
 	Reads []string
 
 	Participant string // the participant in which a failure occurred

@@ -41,7 +41,7 @@ func SecondCall(participant, problem, advice string) *Failure {
 	return &Failure{Kind: ErrSecondCall, At: participant, Message: "participant " + participant + " " + problem + ". " + advice}
 }
 
-// Describe appends a description of the response that caused the failure to its message.
+// Describe extends the failure's message with a description of the response that caused it.
 func (f *Failure) Describe(reply Reply, reason string) *Failure {
 	if f.Kind == ErrSecondCall { // omit the reason, which would repeat or contradict the advice in the message
 		f.Message += " (" + reply.Source() + ")"

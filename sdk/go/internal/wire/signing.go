@@ -36,7 +36,7 @@ const (
 const (
 	// KeysVariable is the environment variable that supplies the signing keys if the application passes none.
 	KeysVariable = "CONCORDAT_SIGNING_KEYS"
-	// MaxTimeout is the longest timeout of a run.
+	// MaxTimeout is the maximum timeout for a run.
 	MaxTimeout = time.Minute
 
 	refused      = "refused"
@@ -88,7 +88,7 @@ type Run struct {
 	Expires     time.Time // when the run ends, according to the caller's clock
 
 	// NoRedirect means that the sender's HTTP client might follow a redirect without showing its receipts to the
-	// library, so the service must not answer with one. The Go library obeys this flag, but never sets it.
+	// library, so the service must not respond with a redirect. The Go library obeys this flag, but never sets it.
 	NoRedirect bool
 
 	Serializable bool // the caller requested serializability across databases (L17)
@@ -128,8 +128,8 @@ func (keys Keys) Sign(method string, run Run) Signed {
 }
 
 // requestMessage returns the text to sign. It includes the method, because a gateway may copy the headers of a POST
-// into a GET to an authentication service, which must not join the transaction. It omits the URL and the body, because
-// gateways rewrite them.
+// into a GET request for an authentication service, and that request must not join the transaction. It omits the URL
+// and the body, because gateways rewrite them.
 func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
 
 // Verify verifies and parses a request header. Its errors are returned to the sender, which may be untrusted.
@@ -240,7 +240,8 @@ func Millis(d time.Duration) string {
 	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
 }
 
-// WithoutRun returns a copy of the headers without Concordat's, which a proxy may have copied from its own request.
+// WithoutRun returns a copy of the headers with the Concordat headers removed. A handler that acts as a proxy may have
+// copied them from its incoming request.
 func WithoutRun(headers http.Header) http.Header {
 	if headers == nil {
 		return http.Header{}

@@ -7,11 +7,11 @@ import (
 
 // A service that holds its branch open between calls has no receipt to return yet. It returns a ticket instead, written
 // as SERVICE@HOLDER.STEP, where the holder identifies the replica and the step identifies the call. The caller sends
-// the ticket with later requests. From it, a replica can tell whether it owns the hold, and which call the caller last
+// the ticket with later requests. The ticket tells a replica whether it owns the hold, and which call the caller last
 // saw succeed.
 
-// The states that a ticket can carry instead of a step. A service marks its own ticket as Busy in the calls that it
-// makes. If one of them calls back into the service, the mark stops that request from deadlocking on the hold.
+// The states that a ticket can carry instead of a step. When service A calls service B, A marks its own ticket as Busy.
+// If B then calls A, the mark stops that request from waiting for A's hold, which would deadlock.
 const (
 	Busy = "busy" // the service is waiting for the call that carries this ticket
 	Done = "done" // the service has prepared its hold

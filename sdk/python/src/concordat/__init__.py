@@ -63,7 +63,7 @@ __all__ = [
     "transaction",
 ]
 
-# Register the checks that stop an unwrapped framework from bypassing a transaction. They are connected here, because
+# Register the checks that stop an unwrapped framework from bypassing a transaction. This is done here because
 # the layers that run them must not import the adapters.
 _guard_installers.append(_guards.install_guards)
 _preconditions.append(_guards.check_django)

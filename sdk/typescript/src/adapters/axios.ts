@@ -1,9 +1,9 @@
 // Propagates the active transaction through axios.
 //
 // One call by the application may take several HTTP requests: the library follows redirects itself, and may have to
-// resend a request until it reaches the right replica. An interceptor therefore replaces axios's transport (which axios
-// calls its "adapter") with one that hands the call to `makeCall`. The application's other interceptors see only the
-// final response.
+// resend a request until it reaches the replica that has the run's hold. An interceptor therefore replaces axios's
+// transport (which axios calls its "adapter") with one that hands the call to `makeCall`. The application's other
+// interceptors see only the final response.
 
 import { PassThrough, Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";

@@ -23,8 +23,8 @@ interface App {
  * Returns Express middleware that lets the configured routes join their callers' transactions. Add it once, before your
  * routes. See `serve` in `concordat/http` for how requests are handled.
  *
- * If you set `serviceName`, add the middleware with `app.use` on the outermost application. It then handles requests
- * that end a hold ahead of all other middleware, even CORS or authentication middleware that was added earlier.
+ * If you set `serviceName`, add the middleware with `app.use` on the outermost application. A request that ends a hold
+ * is then handled before any other middleware runs, even CORS or authentication middleware that was added earlier.
  *
  * @throws {TypeError | RangeError} if an option or key is invalid, or the Express or NestJS version is not supported
  */

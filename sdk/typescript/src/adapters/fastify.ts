@@ -1,6 +1,6 @@
 // The Fastify adapter, which calls http.ts from Fastify's request hooks.
 //
-// A service with a `serviceName` can keep its database transaction open between calls, which is called a hold. The
+// A service with a `serviceName` supports holds: it can keep its database transaction open between calls. The
 // caller ends a hold with an OPTIONS request, and the plugin handles that request before Fastify sees it.
 
 import type { FastifyInstance, FastifyPluginAsync } from "fastify";
@@ -40,7 +40,7 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
   fastify.addHook("onClose", () => waitForCallbacks());
 };
 
-/** Handles the OPTIONS request that ends a hold before Fastify does, since CORS or auth hooks would respond to it. */
+/** Intercepts the OPTIONS request that ends a hold, which Fastify's CORS or auth hooks would otherwise answer. */
 function interceptFirst({ server, prefix }: FastifyInstance, service: Service): void {
   const listeners = server.listeners("request");
   const base = prefix.replace(/\/?$/, "/");

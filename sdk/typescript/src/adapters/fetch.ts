@@ -28,7 +28,7 @@ const REQUEST = Symbol("request");
  * Any other response must carry receipts, or the call fails with `missing-receipt`. Use `outside()` to call servers
  * that do not participate in transactions.
  *
- * If the service has written and reading its response body fails, the transaction becomes `rollback-only`.
+ * If the service wrote data but its response body cannot be read, the transaction becomes `rollback-only`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
   registerClient();
@@ -81,7 +81,8 @@ function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
 
       const response = await send(url, {
         ...init,
-        // The library's own OPTIONS request, which ends a hold, gets a response that would not match the call's hash.
+        // The application's `integrity` hash describes the response to its own call, so do not apply it to the OPTIONS
+        // request that ends a hold.
         ...(endsHold && { integrity: "" }),
         method,
         headers: closeConnection ? { ...headers, connection: "close" } : headers,

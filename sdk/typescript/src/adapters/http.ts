@@ -39,8 +39,8 @@ export function incomingOf(req: IncomingMessage): IncomingRequest | undefined {
  *
  * In a transaction, the response is buffered until the handler ends it. If the status is below 400, the work is
  * prepared and the receipts are added to the response. Otherwise, or after a disconnect or timeout, the work is rolled
- * back. If the work cannot commit, a successful response is replaced with status 409 or 500. A handler that flushes its
- * headers or writes more than 1 MiB is prepared at that point, and any later statement fails.
+ * back. If the work cannot commit, a successful response is replaced with status 409 or 500. If the handler flushes its
+ * headers or writes more than 1 MiB, its work is prepared at that point, and any later statement fails.
  *
  * The transaction header is hidden from the handler, and responses in a transaction get `Cache-Control: no-store`.
  *
@@ -63,7 +63,7 @@ export async function serve(
     return send({ status: 500, headers: { "content-type": "text/plain; charset=utf-8" }, body }, req, res);
   }
 
-  // Avoid awaiting for an ordinary request, so that it continues in the same tick, as it would without this library.
+  // Skip the await for an ordinary request, so that it continues in the same tick, as it would without this library.
   const received = begun?.joined ? begun : service.receive(headOf(req));
   const incoming = received instanceof Promise ? await received : received;
   if (incoming.reply) return send(incoming.reply, req, res);
@@ -73,7 +73,7 @@ export async function serve(
   }
 
   try {
-    // If an ordinary request passes here again, keep its context: middleware may have started a transaction since.
+    // On an ordinary request's second pass, keep its context: middleware may have started a transaction since.
     await (begun && !begun.joined ? handler() : incoming.run(handler));
   } catch (error) {
     incoming.fail();

@@ -51,7 +51,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
       exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
       release(connection, discard) {
         if (discard) {
-          // Close the connection now. Knex would wait until the next checkout, and the locks would stay until then.
+          // Close the connection now. Knex would wait until the next checkout, leaving the locks held.
           connection.__knex__disposed = true;
           if (postgres) client.destroyRawConnection(connection).catch(() => {});
           else connection.destroy();
@@ -96,7 +96,8 @@ function followTransactions(client: Knex.Client, { areSavepoints = false } = {})
         return rollBack(error);
       };
 
-      // A rejection without a rollback leaves the outcome unknown, as after a failed COMMIT, so no callback runs.
+      // If the promise rejects without a rollback, as it does after a failed COMMIT, the outcome is unknown and no
+      // callback runs.
       const end = (ending?: "commit") => trackCallbacks(transaction.end(isRolledBack ? "rollback" : ending));
       trx.executionPromise.then(
         () => end("commit"),

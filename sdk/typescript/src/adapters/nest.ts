@@ -16,7 +16,7 @@ interface ExceptionsHandler {
   next?(exception: unknown, host: Host): unknown;
 }
 
-/** Caches the lookup of NestJS, which is slow. */
+/** Caches NestJS's exception handler, because looking it up is slow. */
 let installed: { handler?: ExceptionsHandler } | undefined;
 
 /**

@@ -68,7 +68,7 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
       const loader = loaders.get(store) ?? createLoader();
       loaders.set(store, loader);
 
-      // Make the end of the request wait for the operation, which may not have reached the pool yet.
+      // The operation may not have reached the pool yet, so track it to keep the request from ending first.
       return store.turns.track(loader.request(operation));
     },
   };

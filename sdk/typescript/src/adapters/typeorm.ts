@@ -18,8 +18,8 @@ import { markWrapped } from "./wrapped.js";
  * can initialize it before or after wrapping it. With the `strict` option, initialize it inside `outside()`.
  *
  * In a transaction, subscribers receive `afterTransactionCommit` only after the global commit, or
- * `afterTransactionRollback` if the run rolls back. Both events carry the query runner that made the local commit,
- * which by then uses a different connection. Transactions bypass the query cache.
+ * `afterTransactionRollback` if the run rolls back. Both events carry the query runner that made the local commit. By
+ * then, that runner uses a different connection. Transactions bypass the query cache.
  *
  * @throws {TypeError} if the database type, the TypeORM version or the driver version is not supported, or if the
  * DataSource uses replication
@@ -93,7 +93,8 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
     if (!request) return broadcastNow(result);
 
     // TypeORM also fires this event when a savepoint is released, although the outer transaction may still roll back.
-    // In that case, tie the callback to the open local transactions (`openScopes`), whose rollback then cancels it.
+    // In that case, tie the callback to the open local transactions (`openScopes`), so that it is cancelled if one of
+    // them rolls back.
     const { data, isTransactionActive: isSavepoint } = runner;
     const later = (event: EndEvent) => () => broadcastLater(dataSource, runner, data, event);
 

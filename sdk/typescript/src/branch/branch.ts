@@ -1,5 +1,5 @@
-// This directory runs one database's part of a distributed transaction, called a "branch", on a connection from the
-// application's own pool.
+// The code in this directory runs one database's part of a distributed transaction, called a "branch", on a connection
+// from the application's own pool.
 //
 // A service must promise that its work can commit before it knows whether the other services will succeed. It therefore
 // ends its database transaction with a prepare instead of a commit. A prepared transaction is durable and keeps its
@@ -18,8 +18,8 @@
 // A "held" branch postpones step 3: it stays open for further calls to the same service, and each call runs in its own
 // savepoint.
 //
-// If the handler fails, the branch is rolled back at step 3, and is "ended". A branch that only read normally ends
-// there too, without a receipt.
+// If the handler fails, the branch is rolled back at step 3, and its state becomes "ended". A branch that only read
+// normally ends there too, without a receipt.
 //
 // prepare.ts, one-phase.ts and settle.ts finish a branch, and postgres.ts and mysql.ts supply the SQL. See
 // docs/design/libraries/branch.md.
@@ -103,7 +103,10 @@ export class Branch implements BranchState {
   #isolationIsLocal = false;
   /** The library's statements that are queued to be sent before the next query. */
   #deferred: string[] = [];
-  /** Rejects the query in progress. `disconnect` needs this, because a driver may never settle it after a close. */
+  /**
+   * Rejects the query in progress. `disconnect` needs this, because a driver may leave the query's promise pending
+   * forever once the connection is closed.
+   */
   #rejectQuery?: (error: unknown) => void;
   /** Whether work passed to `interruptible` is running. */
   #inStatement = false;
@@ -184,9 +187,9 @@ export class Branch implements BranchState {
    * session state such as a role.
    *
    * If the application ran SET ROLE and later released its connection, it is trusted to have reset the role, as with
-   * any pool. `hasChangedState` means that it changed the session but never released the connection, and now has no
-   * chance to clean up. In a held branch, any change rules out reuse, because rolling back a call may have undone the
-   * reset.
+   * any pool. `hasChangedState` means that the application changed the session but never released the connection, and
+   * now has no chance to clean up. In a held branch, any change rules out reuse, because rolling back a call may have
+   * undone the reset.
    */
   noteEndOfWork(hasChangedState: boolean): void {
     if (!this.held) this.dirtySession = hasChangedState;
@@ -301,7 +304,8 @@ export class Branch implements BranchState {
     try {
       return await this.#sendAll(all);
     } catch (error) {
-      // PostgreSQL may reject a pool's first attempt to begin a branch, and ask for settings to be saved first.
+      // If a PostgreSQL database is configured to track settings, begin_branch fails unless their values were saved
+      // first. A pool learns this from its first failure, and resends the batch with that step added.
       const corrected = this.protocol.beginAgain?.(error, all);
       if (!corrected) throw error;
       return this.#sendAll(corrected);

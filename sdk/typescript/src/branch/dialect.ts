@@ -98,11 +98,14 @@ export interface Protocol {
   /** Called right before each statement, to make the application's session locks last until the global commit. */
   keepLocks?(changesSessionLocks: boolean): Promise<void>;
   /**
-   * If the branch only read and need not be prepared, ends it and returns true. Otherwise makes sure that the branch
-   * has a receipt, and returns false.
+   * If the branch has only read and need not be prepared, ends it and returns true. Otherwise makes sure that the
+   * branch has a receipt, and returns false.
    */
   endIfOnlyRead(mustPrepare: boolean): Promise<boolean>;
-  /** Prepares the branch after `endIfOnlyRead` returned false. In a serializable run, also validates the branch. */
+  /**
+   * Prepares the branch after `endIfOnlyRead` returned false. In a serializable run, also checks the prepared branch
+   * for serialization conflicts.
+   */
   prepare(): Promise<void>;
   /**
    * Commits instead of preparing. The commit must be the last statement sent, so that a later error cannot be mistaken
@@ -131,7 +134,10 @@ export interface Protocol {
   protectedReads?(level: string): Promise<string>;
   /** Returns the database's participant name. Must be called with no transaction open. */
   participant?(): Promise<string>;
-  /** Present if savepoints undo settings and can be read-only. Otherwise writes are detected with write counters. */
+  /**
+   * Present if the database supports read-only savepoints, and rolling back to a savepoint undoes settings. In other
+   * databases, writes are detected with write counters.
+   */
   savepoints?: SavepointRoutines;
 }
 
@@ -159,8 +165,9 @@ export interface SharedSavepoints {
   /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
   branchHasWritten(): Promise<boolean>;
   /**
-   * Returns the statements that deal with any setting that the reads changed, for example through a view. `isShared`
-   * means that several reads used the savepoint.
+   * Returns the statements to run after the reads, in case one changed a setting, for example through a view. After a
+   * single read, they restore the setting. If several reads used the savepoint (`isShared`), a change raises an error,
+   * because the later reads may already have seen it.
    */
   endOfReads(isShared: boolean): string[];
 }

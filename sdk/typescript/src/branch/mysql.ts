@@ -1,9 +1,9 @@
 // Runs a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, and then XA END and
 // XA PREPARE. Concordat's stored procedures name the branch, and write the marker row that later proves its commit.
 //
-// A branch that only read normally need not be prepared, but even a SELECT can write through a stored function. To find
-// out, this file compares the session's "write counters" (the status variables Handler_write, Handler_update and
-// Handler_delete) before and after the work.
+// A read-only branch normally does not need to be prepared, but even a SELECT can write through a stored function. To
+// detect such writes, this file compares the session's "write counters" (the status variables Handler_write,
+// Handler_update and Handler_delete) before and after the work.
 
 import { participantOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
@@ -100,7 +100,8 @@ class MysqlProtocol implements Protocol {
     await branch.step(`XA START ${this.#xid}`);
 
     // A held branch (which stays open between calls) and a serializable one must keep their read locks and snapshot.
-    // Without hold_branch, rolling back the application's first local transaction would release both.
+    // Rolling back to a savepoint releases both if the savepoint was set before any table was accessed, so hold_branch
+    // accesses a table first.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
   }
@@ -151,7 +152,7 @@ class MysqlProtocol implements Protocol {
   async rollBack(): Promise<void> {
     const { branch } = this;
 
-    // Without a receipt, begin_branch has failed, so XA START was never sent.
+    // A missing receipt means that begin_branch failed, so XA START was never sent.
     if (!branch.receipt) return;
 
     await branch.sql(`XA END ${this.#xid}`).catch(() => {}); // fails after a deadlock

@@ -39,9 +39,9 @@ async function endFailedCommit(branch: Branch, cause: unknown): Promise<void> {
   branch.onePhase = { outcome: "unknown", cause };
   await close(branch);
 
-  // Most errors do not prove a rollback, because a crashing server can send any error code. The rollback is certain in
-  // two cases: the error is of a kind that never follows a successful commit and our own ROLLBACK then succeeded, or
-  // MariaDB or MySQL explicitly reported a rollback.
+  // Most errors do not prove a rollback, because a crashing server can send any error code. The rollback is certain if
+  // MariaDB or MySQL explicitly reported it. It is also certain if this kind of error never follows a successful
+  // commit, and our own ROLLBACK succeeded.
   const isConfirmed = branch.rolledBack && !canFollowCommit(cause);
   if (!isConfirmed && !reportsRollback(cause)) return;
 

@@ -65,7 +65,8 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
     if (!this.tracksSettings) return [];
 
     // A SELECT can change a setting through a view. After a single read, the setting is simply restored. If several
-    // reads shared the savepoint, the later ones have already seen the change, so end_shared_reads fails instead.
+    // reads shared the savepoint, the later ones may already have seen the change, so end_shared_reads raises an error
+    // instead.
     return [isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS];
   }
 

@@ -110,7 +110,7 @@ class PostgresProtocol implements Protocol {
 
   // Beginning the branch.
 
-  /** Only queues the statements, so that they share a round trip with the first savepoint. */
+  /** Queues the opening statements without sending them, so that they share a round trip with the first savepoint. */
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
     const { listsSettings } = this.#cache;
@@ -138,7 +138,10 @@ class PostgresProtocol implements Protocol {
 
   // While the application uses the branch.
 
-  /** Calls keep_locks before a statement that acquires or releases a session lock, and again before the next one. */
+  /**
+   * Calls keep_locks before a statement that acquires or releases a session lock, and again before the statement that
+   * follows it.
+   */
   async keepLocks(nextChangesLocks: boolean): Promise<void> {
     const previousChangedLocks = this.#sessionLocks === "changed";
     if (!nextChangesLocks && !previousChangedLocks) return;
@@ -169,7 +172,7 @@ class PostgresProtocol implements Protocol {
       return false;
     }
 
-    // Use COMMIT, because ROLLBACK would undo the application's session settings, such as resetting a tenant's schema.
+    // Use COMMIT, because ROLLBACK would undo the application's session changes, such as a reset of the tenant schema.
     await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
     return true;
   }
@@ -247,8 +250,8 @@ class PostgresProtocol implements Protocol {
     const { branch } = this;
 
     // Session locks survive a rollback, and must not return to the pool with the connection. Release them in the same
-    // round trip, because a pooler may route the next one to another session. If the branch used no session locks,
-    // leave any existing ones alone: they may come from a connect hook, for example.
+    // round trip, because a pooler may route a second round trip to another session. If the branch used no session
+    // locks, leave any existing ones alone: they may come from a connect hook, for example.
     const unlock = this.#usesSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
     await branch.sql("ROLLBACK", ...unlock);
 

@@ -32,8 +32,8 @@ export async function prepare(branch: Branch, watched: boolean, hasChangedState:
     throw error;
   }
 
-  // Do not release the connection yet. A caller needs one to commit the branch, and might not get another, because the
-  // rest of the pool could be waiting for this branch's locks.
+  // Do not release the connection yet. A caller commits its own branches, and might be unable to get another connection
+  // for that, because all the others in the pool could be waiting for this branch's locks.
   branch.state = "prepared";
   branch.noteEndOfWork(hasChangedState);
 }

@@ -64,12 +64,12 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
   }
 }
 
-/** Returns how many more milliseconds the database remembers the outcome: until a minute after the run's timeout. */
+/** Returns the milliseconds left until the database may forget the outcome, one minute after the run's timeout. */
 export const watchLeft = (branch: Branch) => timeLeft(branch.scope) + 60_000;
 
 /**
  * Polls until a service's prepared branch is settled. Returns the outcome, or undefined if it cannot be determined. The
- * request has ended by now, so this needs no lock on its connections.
+ * request has ended by now, so there is no need to take its connection lock.
  */
 export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback" | undefined> {
   const markerIsKept = () => watchLeft(branch) > 0;
@@ -83,9 +83,10 @@ export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback
     branch.release();
 
     if (outcome === "committed") return "commit";
-    // "absent" proves a rollback only before the deadline. After it, a commit's marker may have been deleted.
+    // "absent" proves a rollback only until the marker's retention period ends. After that, the branch may have
+    // committed and had its marker deleted.
     if (outcome === "absent" && markerIsKept()) return "rollback";
-    // The database may see the deadline first, because its clock keeps running while this machine is suspended.
+    // The period may end on the database's clock first, because that clock keeps running if this machine is suspended.
     if (outcome === "expired") break;
   }
   return undefined;

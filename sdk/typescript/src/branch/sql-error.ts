@@ -55,8 +55,9 @@ export function isDisconnection(error: unknown): boolean {
 }
 
 /**
- * Reports whether this error can occur even though the transaction committed. For example, PostgreSQL reports a
- * cancellation that arrives during the commit if it then logs the statement's duration.
+ * Reports whether this error can occur even though the transaction committed. For example, if a cancel request arrives
+ * during the commit, PostgreSQL can finish committing and then report the cancellation while it logs the statement's
+ * duration.
  */
 export function canFollowCommit(error: unknown): boolean {
   // The SQLSTATE classes are insufficient resources, operator intervention, system error and internal error.
@@ -78,12 +79,12 @@ export function isSecondCall(error: unknown): boolean {
   return codes(error).state === "YC001";
 }
 
-/** Reports whether a routine has found a session lock that it does not allow. */
+/** Reports whether one of Concordat's stored routines found a session lock that is not allowed in a branch. */
 export function isRefusedLock(error: unknown): boolean {
   return codes(error).state === "YC004";
 }
 
-/** Reports whether begin_branch failed because the database lists settings to track, which must be saved first. */
+/** Reports whether begin_branch failed because the settings that the database tracks had not been saved. */
 export function isListingSettings(error: unknown): boolean {
   return codes(error).state === "YC006";
 }

@@ -69,7 +69,7 @@ class TestProtocol implements Protocol {
 
 /**
  * Keeps one local transaction's SET LOCAL from leaking into the next, using plain SQL in place of the stored routines.
- * Unlike those, it cannot detect settings changed by stored functions. dialect.ts documents the methods.
+ * Unlike the routines, this class cannot detect settings changed by stored functions. dialect.ts documents the methods.
  */
 class PlainSavepoints implements SavepointRoutines {
   /** For each setting, a statement that restores the value that it has outside local transactions. */
@@ -81,9 +81,10 @@ class PlainSavepoints implements SavepointRoutines {
   ) {}
 
   /**
-   * Reports whether the current local transaction has written. PostgreSQL gives the transaction and each open savepoint
-   * a transaction id lock when they first write. The real transaction accounts for one, and the branch's savepoint in a
-   * test's transaction for another. Any further lock belongs to the local transaction.
+   * Reports whether the current local transaction has written. In PostgreSQL, a transaction and each of its open
+   * savepoints acquire a transaction id lock at their first write. One lock belongs to the top-level transaction. If
+   * the branch is a savepoint in the test's transaction, a second belongs to that savepoint. Any further lock belongs
+   * to the local transaction.
    */
   async hasWritten(): Promise<boolean> {
     const locks = await this.branch.step(

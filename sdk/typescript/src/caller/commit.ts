@@ -2,8 +2,8 @@
 // are under "Ending a run" in docs/design/libraries/caller.md.
 //
 // A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and
-// has the services' branches committed, while the caller commits its own. The hard case is a Submit that fails: it may
-// have taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
+// commits the services' branches through its agents, while the caller commits its own. The hard case is a Submit that
+// fails: it may have taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
 
 import type { OnePhase } from "../branch/branch.js";
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
@@ -57,8 +57,9 @@ class ClusterDecision implements Decision {
   }
 
   /**
-   * If the application chose the id as an idempotency key, throws if another transaction has used it, first waiting for
-   * that transaction's outcome. `Client.submit` needs no such check, because the cluster recognizes repeated payloads.
+   * Checks that an id chosen by the application as an idempotency key is unused. If another transaction has the id,
+   * this waits for that transaction's outcome and then throws. `Client.submit` needs no such check, because the cluster
+   * recognizes repeated payloads.
    */
   async checkChosenId(): Promise<void> {
     const { id, plan, signal } = this;
@@ -179,8 +180,8 @@ class ClusterDecision implements Decision {
     }
 
     // Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the cluster
-    // to roll the run back, and act on the outcome that it reports. Without one, the outcome is unknown if any
-    // transmission went `unanswered`.
+    // to roll the run back, and act on the outcome that it reports. If it reports none, and any attempt to send the
+    // Submit went unanswered, the outcome is unknown.
     const outcome = body.run ? await this.#release(request) : undefined;
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
@@ -189,8 +190,9 @@ class ClusterDecision implements Decision {
 
     if (failure.action !== "RETRY") throw error;
 
-    // The cluster says that a new run may succeed, so fetch a fresh status for it. It may also have refused this run
-    // because a concurrent invocation committed the same id, which the application must learn even if no retry is left.
+    // The cluster says that a new run may succeed, so discard the cached status before retrying. This run may have been
+    // refused because a concurrent invocation committed the same id. Check for that now, so that the application finds
+    // out even if no retries remain.
     this.cluster.forget(this.status);
     await request.close();
     await this.checkChosenId();

@@ -11,7 +11,7 @@ export interface Report {
   /** The total duration, such as "1.250s". */
   duration: string;
   retries: number;
-  /** The cause of the most recent failed run. */
+  /** The cause of the most recent failure, in any of the transaction's runs. */
   failure?: string;
   participant?: string;
   /**
@@ -23,7 +23,7 @@ export interface Report {
 
 const MAX_CALLS = 16;
 
-/** Formats milliseconds for the cluster. */
+/** Converts milliseconds to the cluster's duration format, such as "1.250s". */
 export const formatDuration = (ms: number) => `${(ms / 1000).toFixed(3)}s`;
 
 export function withCalls(report: Report, logged: readonly LoggedCall[]): Report {

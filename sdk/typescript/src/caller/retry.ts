@@ -1,7 +1,7 @@
 // Retries the caller's transaction function after a conflict, until there is a final outcome or no retries are left.
 //
-// Each execution of the function is called a run, and run.ts carries it out. This file handles what spans all the runs:
-// the overall deadline, the backoff, the tracing span, and the diagnostic report after a rollback.
+// Each execution of the function is called a run, and run.ts carries it out. This file manages what the runs have in
+// common: the overall deadline, the backoff, the tracing span, and the diagnostic report after a rollback.
 
 import { duration, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -25,7 +25,7 @@ export class Transaction<T> {
   readonly #deadline: number;
   readonly #maxRetries: number;
   #retries = 0;
-  /** The object that commits or rolls back the latest run, and the number of runs before it. */
+  /** The latest run. `decision` commits it or rolls it back, and `retries` is the number of earlier runs. */
   #latest?: { decision: Decision; retries: number };
   readonly #history: History = { failure: {}, repeatedCalls: 0, calls: [] };
 
@@ -121,7 +121,7 @@ export class Transaction<T> {
     }
   }
 
-  /** Waits before a retry, or throws if none is left. */
+  /** Waits before a retry, or throws if no retries are left. */
   async #backOff(cause: ConcordatError, signal: AbortSignal): Promise<void> {
     if (!this.#mayRetry) {
       if (cause.kind === "second-call") throw cause; // more retries rarely help, and the error has its own advice

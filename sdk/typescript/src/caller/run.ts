@@ -1,4 +1,4 @@
-// Executes the caller's transaction function once, which is called a run.
+// Implements a run: one execution of the caller's transaction function.
 //
 // In phase one, the function does its work, and every database that it wrote to is prepared. In phase two, the cluster
 // decides whether the run commits. After a transient failure such as a deadlock, the run is rolled back and throws
@@ -90,7 +90,7 @@ export class Run<T> {
     });
     this.history.calls = request.sender.log.calls;
 
-    // Phase one: do the work and prepare it. After an error nothing can have committed, so a rollback is always safe.
+    // Phase one: do the work and prepare it. If this fails, nothing has committed, so a rollback is always safe.
     const value = await this.#prepare(request).catch(async (error: unknown) => {
       const reported = this.#explain(request, error);
       const failure = failureOf(request, error);

@@ -40,14 +40,14 @@ export interface TransactionOptions extends SubmitOptions {
   maxRetries?: number;
   /**
    * The transaction's name in the console and in traces. Defaults to the function's name, or else the file and line of
-   * the call. A lock timeout suggests a deadlock, so for the next 10 s, transactions with the same name or function
-   * wait only briefly for locks.
+   * the call. The name also affects lock waits. Because a lock timeout suggests a deadlock, transactions with the same
+   * name or function wait only briefly for locks during the 10 s after a lock timeout.
    */
   name?: string;
   /**
    * Lets the function call a service several times and read its own writes. Each service then keeps its database
-   * transaction and connection open until the end, and must have a `serviceName`. Concurrent calls are sent one at a
-   * time.
+   * transaction and connection open until the run ends, and must have a `serviceName`. Concurrent calls are sent one at
+   * a time.
    */
   hold?: boolean;
   /**
@@ -56,10 +56,11 @@ export interface TransactionOptions extends SubmitOptions {
    * "serializable" makes the transaction serializable across all its databases, relative to other transactions at that
    * level. Every route that it calls must declare that level too. Serializable transactions conflict and retry more
    * often, and their reads can be trusted only after the commit. They need `hold` to continue after a failed call, or
-   * to call the same database twice.
+   * to use the same database in two calls.
    *
-   * `addBranch`, independent work and read replicas fail with `rollback-only` at this level, as does requesting it
-   * inside a weaker transaction. See docs/guides/isolation.md for the exact guarantees.
+   * `addBranch`, independent work and read replicas fail with `rollback-only` at this level. So does a nested
+   * transaction that requests "serializable" when the outer one has a weaker level. See docs/guides/isolation.md for
+   * the exact guarantees.
    */
   isolation?: IsolationLevel;
   /**
@@ -72,7 +73,7 @@ export interface TransactionOptions extends SubmitOptions {
    * - The transaction is missing from `Client.get`, the console and the list of lost commits.
    * - If the response to the commit is lost, the error is `unknown-outcome` with the reason ONE_PHASE. No callback
    *   runs, and you must check the data to learn the outcome.
-   * - A former primary that is still running will accept the commit.
+   * - After a database failover, a former primary that is still running will accept the commit.
    *
    * The option is ignored in nested transactions and in test mode.
    */

@@ -39,12 +39,12 @@ export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 *
 
 export class Cluster {
   /**
-   * The Submits that got no response and are being resent. While there are any, new transactions wait, because they
-   * would acquire locks and then probably get no decision either (L8).
+   * The Submits that got no response and are being resent. While there are any, new transactions wait, because the
+   * cluster is probably down and they would acquire locks without being able to commit (L8).
    */
   readonly unanswered = new Set<Promise<unknown>>();
   #status?: Status;
-  /** The search for a node that is in progress, if any. */
+  /** The ongoing search for a usable node, if any. */
   #search?: Promise<Status | TryError>;
   #failedNode?: string;
   readonly #detector: FailureDetector;

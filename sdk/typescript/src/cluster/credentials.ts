@@ -7,7 +7,10 @@ import * as tls from "node:tls";
 
 /** The options for connecting to the cluster. The corresponding environment variables are shown in parentheses. */
 export interface ClusterOptions {
-  /** The URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES). `http://` works only with `--insecure`. */
+  /**
+   * The URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES). An `http://` URL works only if the node was started
+   * with `--insecure`.
+   */
   nodes: string[];
   /**
    * The path of a PEM file containing the client certificate, CA certificates and private key, or of a directory
@@ -23,7 +26,7 @@ export interface ClusterOptions {
   ca?: string;
 }
 
-/** Reads the files each time, so that a new connection gets renewed credentials. */
+/** Returns the TLS options. Rereads the files on every call, so that a new connection gets renewed credentials. */
 export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
   const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
   if (credentials) {

@@ -5,8 +5,8 @@
 // waiting for a participant's vote. While a request is slow, the detector therefore polls every node for its Status,
 // which names the current leader. See "Following a failover" in docs/design/libraries/cluster.md.
 //
-// The request is abandoned, so that the client can resend it elsewhere, if another node has become the leader, or if
-// its node has stopped responding while others still do.
+// The detector abandons the request if another node has become the leader, or if the target node is silent while others
+// respond. The client can then resend the request elsewhere.
 
 import { withAlarm } from "../support/time.js";
 import { type Status, statusAt } from "./nodes.js";
@@ -27,7 +27,7 @@ export class FailureDetector {
   readonly #unanswered = new Map<string, number>();
   #running = false;
 
-  /** `forget` is called with the Status of each abandoned request, and returns whether it was still cached. */
+  /** `forget` is called with the Status of each abandoned request, and returns whether that Status was still cached. */
   constructor(
     private readonly transport: Transport,
     private readonly forget: (status: Status) => boolean,

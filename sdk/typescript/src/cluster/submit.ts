@@ -6,7 +6,7 @@ import type { Answer, Cluster, Tries } from "./client.js";
 import type { Status } from "./nodes.js";
 import { TryError } from "./try.js";
 
-/** Work that the cluster sends to a participant to prepare, such as a key-value store or a TCC service. */
+/** Work that the cluster asks a participant, such as a key-value store or a TCC service, to prepare. */
 export interface Payload {
   /** The name under which the participant is registered with the cluster. */
   participant: string;
@@ -26,8 +26,8 @@ export interface Submission {
 }
 
 /**
- * Sends a Submit until it gets a response. While it is being resent after a lost response, no new run starts: the
- * cluster is probably down, so new runs would only acquire locks and then get no decision either.
+ * Sends a Submit, and repeats it until the cluster responds. Once a Submit has gone unanswered, new runs wait for it to
+ * finish. The cluster is probably down, so they would only hold locks without being able to commit.
  */
 export function submit(
   cluster: Cluster,
@@ -51,7 +51,7 @@ export function submit(
 
 /** Asks the cluster to roll back a run. Returns the actual outcome if it becomes known within one second. */
 export async function release(cluster: Cluster, status: Status, id: string, body: object): Promise<string | undefined> {
-  // Keep trying in the background after that second. Giving up would leave the locks until the run's timeout.
+  // Keep trying in the background after the wait ends, or the locks would be held until the run times out.
   const tries = within(10_000, undefined, (signal) => cluster.call(status, signal, `/${id}:release`, body));
   const answer = await within(1000, undefined, (signal) => race(tries, signal)).catch(() => undefined);
   return answer instanceof TryError ? undefined : answer?.outcome;

@@ -1,7 +1,7 @@
 // The HTTP transport that sends a single request (a "try") to a single node. It uses node:https, because fetch cannot
 // present a client certificate.
 //
-// After a failure, the client must know whether the request can have reached the node, because a commit request may
+// After a failure, the client must know whether the request could have reached the node, because a commit request may
 // take effect even if its response is lost. TryError records this in `sent`.
 
 import * as http from "node:http";
@@ -62,7 +62,7 @@ export class TryError extends Error {
   }
 }
 
-/** Keeps the connections to the nodes. The constructor validates the options, but does not connect. */
+/** Manages the connections to the nodes. The constructor validates the options, but does not connect. */
 export class Transport {
   readonly nodes: string[];
   readonly #token?: string;
@@ -121,8 +121,8 @@ export class Transport {
   /**
    * Sends one request: a POST if it has a body, and a GET otherwise. Errors are returned, not thrown.
    *
-   * `timeout` is in milliseconds. `cluster` is the expected CLUSTER_ID/TIMELINE, which makes any other cluster reject
-   * the request.
+   * `timeout` is in milliseconds. `cluster` is the expected CLUSTER_ID/TIMELINE; a cluster with a different identity
+   * rejects the request.
    */
   async send<T>(
     url: string,
@@ -135,7 +135,7 @@ export class Transport {
       // The node gets slightly less time, so that its own timeout error can still reach us.
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
       ...(body && { "content-type": "application/json" }),
-      // Status requests have no `cluster`. They are not traced, because many transactions share one.
+      // Status requests have no `cluster`. They are not traced, because each one serves many transactions.
       ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }),
       ...(this.#token && { authorization: `Bearer ${this.#token}` }),
     };

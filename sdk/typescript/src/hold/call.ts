@@ -15,9 +15,9 @@ export interface OutgoingCall<T> {
   /** Set this if the client's own instrumentation adds `traceparent`, so that the library does not add it too. */
   propagatesTrace?: boolean;
   /**
-   * Sends one HTTP request without following redirects, and resolves whatever the status. The library calls this again
-   * to follow a redirect, to find the replica that owns a hold, and to end that hold, so the adapter must keep the
-   * request body in memory.
+   * Sends one HTTP request without following redirects, and resolves even if the response has an error status. The
+   * library calls this again to follow a redirect, to find the replica that owns a hold, and to end that hold, so the
+   * adapter must keep the request body in memory.
    */
   send(request: CallRequest): Promise<CallResponse<T>>;
   /**
@@ -27,8 +27,8 @@ export interface OutgoingCall<T> {
   follow?(next: Pick<CallRequest, "method" | "url" | "headers">, response: T, count: number): boolean;
   /**
    * Returns the HTTP status if an error from `send` exposes a response to the application, for example after a
-   * truncated body. The application could act on that response, so a serializable run can then no longer commit. Omit
-   * this if errors never contain a response.
+   * truncated body. A serializable run can then no longer commit, because the application could act on data that was
+   * never checked for conflicts. Omit this if errors never contain a response.
    */
   statusIn?(error: unknown): number | undefined;
 }
@@ -43,7 +43,9 @@ export interface CallRequest {
   withBody: boolean;
   /** The signal to use instead of the original call's signal. */
   signal: AbortSignal;
-  /** The connection leads to the wrong replica, so do not reuse it. In HTTP/1.1, send `Connection: close`. */
+  /**
+   * If true, do not reuse the connection, because it leads to the wrong replica. In HTTP/1.1, send `Connection: close`.
+   */
   closeConnection: boolean;
   /**
    * Whether this request ends the hold of a completed call. If so, do not apply that call's timeout or cancellation.
@@ -61,9 +63,9 @@ export interface CallResponse<T> {
   /** Releases the connection of a response that the application never receives. May be called twice. */
   discard(): void;
   /**
-   * Reports whether the application got an error while reading the body. It might then have repeated the call, so the
-   * call's writes must not commit. The library checks this when the request ends. Omit it if `send` reads the whole
-   * body.
+   * Reports whether the application got an error while reading the body. If so, the application may have repeated the
+   * call, so the first call's writes must not commit. The library checks this when the request ends. Omit it if `send`
+   * reads the whole body.
    */
   bodyFailed?(): boolean;
 }

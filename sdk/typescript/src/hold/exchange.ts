@@ -1,9 +1,9 @@
 // Delivers one HTTP request within a run: signs it, resends it until a replica accepts it, and checks the response.
 //
 // A service may be keeping the run's database transaction open from an earlier call (a hold). Only one replica has that
-// connection, and the request identifies it with a "ticket" from the earlier response. If the load balancer picks
-// another replica, that replica responds with status 421; a replica that is overloaded or stopping responds with 429.
-// No handler has run in either case, so it is safe to resend the request.
+// connection, and the request identifies that replica with a "ticket" from the earlier response. If the load balancer
+// picks a different replica, the response has status 421. A replica that is overloaded or stopping responds with
+// 429. No handler has run in either case, so it is safe to resend the request.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
@@ -26,7 +26,10 @@ import type { Sender } from "./sender.js";
 
 /** A "miss" is a response from a replica that does not own the hold. After this many, the hold is considered lost. */
 const MAX_MISSES = 256;
-/** After this many misses, add random delays to break lockstep with other calls at a round-robin load balancer. */
+/**
+ * After this many misses, add random delays. Otherwise, concurrent calls could stay in step with a round-robin load
+ * balancer and keep reaching the wrong replicas.
+ */
 const MISSES_WITHOUT_PAUSE = 32;
 /** This many consecutive responses from one replica suggest that the load balancer picks a replica per connection. */
 const STUCK = 4;
@@ -147,7 +150,7 @@ export class Exchange<T> {
     const { id, run, lockTimeout, expires, serializable, signingKey } = sender.parameters;
     target.signal.throwIfAborted();
 
-    // Reject an application call if the run has failed or ended. Holds must still be ended at that point.
+    // Reject an application call if the run has failed or ended. A request that ends a hold is still allowed.
     if (!hold.end) sender.turns.check();
     if (!signingKey) {
       throw sender.failures.fail(
@@ -214,8 +217,8 @@ export class Exchange<T> {
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
       // The run already has a branch in the database that `detail` names. Prefer the advice derived from this request's
-      // earlier calls. Failing that, use the service's explanation if the cause may be visible only there: holds are in
-      // use, or the service is not a `leaf`, meaning that it made calls or used several pools.
+      // earlier calls. Failing that, use the service's explanation if the service may know more about the cause. That
+      // is the case if holds are in use, or if the service made calls or used several pools (it is not a `leaf`).
       const serviceKnowsMore = sender.tickets || !receipts?.leaf;
       throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }
@@ -244,8 +247,8 @@ function isConnectError(error: unknown): boolean {
 }
 
 /**
- * Detects a response that refuses the transaction. Refusals are unsigned, because the service may not have our key, so
- * every parameter except the reason is ignored.
+ * Detects a response that refuses the transaction. Refusals are unsigned, because the service may not have our key.
+ * Since they cannot be verified, every parameter except the reason is ignored.
  */
 function refusalIn(response: CallResponse<unknown>): { reason?: string } | undefined {
   const header = response.status === 403 ? parseReceipts(response.header(RECEIPTS_HEADER) ?? "") : undefined;

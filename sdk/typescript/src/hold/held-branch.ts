@@ -37,7 +37,7 @@ export class HeldBranch {
     this.local = new LocalBranch(this.#statements, turns);
   }
 
-  /** Attaches the branch to the next request: to its options and deadline (`scope`), and its mutex (`turns`). */
+  /** Hands the branch to the next request. `scope` has that request's options and deadline, and `turns` its mutex. */
   passTo(scope: BranchScope, turns: Turns): LocalBranch {
     this.branch.passTo(scope);
     this.local = new LocalBranch(this.#statements, turns);
@@ -72,7 +72,7 @@ export class HeldBranch {
     await branch.noteHiddenWrites();
 
     // When a SELECT fails, localtx/shared-reads.ts asks whether the branch has ever written, and blames any unexplained
-    // write on the preceding SELECTs. Record this call's writes, so that they do not fail a later call in that way.
+    // write on the preceding SELECTs. Record this call's writes, so that they are not blamed on a later call's SELECTs.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
     // Released locks matter only up to READ COMMITTED. At stricter levels, PostgreSQL itself prevents the lost update.
@@ -94,7 +94,8 @@ export class HeldBranch {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
 
-    // As in `endCall`. The database reports that the branch has written even after the write is rolled back.
+    // The database reports that the branch has written even after the write is rolled back. As in `endCall`, make sure
+    // that a later call is not blamed for that write.
     this.#statements.noteMayHaveWritten();
 
     try {

@@ -15,8 +15,8 @@
 // 4. The caller's function returns. Its library sends an OPTIONS request with the latest ticket, and A prepares the
 //    branch and responds with the receipt.
 //
-// A service that calls further services is a sender too. Their holds are its "remote" or "downstream" holds, and it
-// ends them together with its own.
+// A "sender" is any process that makes calls. If service X calls service Y, then X is a sender, and Y's hold is one of
+// X's "remote" or "downstream" holds. X ends it together with its own hold.
 //
 // This file, held-branch.ts and holder.ts implement the service's side. exchange.ts and remote-hold.ts implement the
 // sender's side. See docs/design/libraries/hold.md.
@@ -154,8 +154,9 @@ export class Hold<Callback> {
     const held = new HeldBranch(branch, turns);
     this.branches.set(pool, held);
 
-    // If a run ends without reaching this hold, the database's agent terminates the hold's session, and the driver
-    // reports a lost connection. Roll back the rest of the hold then, instead of waiting for its timeout.
+    // If the run ends and no OPTIONS request reaches this process, the database's agent terminates the hold's session,
+    // and the driver reports a lost connection. Roll back the rest of the hold then, instead of waiting for its
+    // timeout.
     branch.onRelease = () => {
       pool.slots.free(this);
       if (branch.lost) void this.#mutex.run(async () => this.#isBroken && (await this.#rollBack()));
@@ -187,7 +188,7 @@ export class Hold<Callback> {
   async leave(work: HeldWork): Promise<void> {
     const { failures, signal } = work.turns;
 
-    // Each request has its own `turns` object, which therefore shows whether the latest step is this request's.
+    // Each request has its own `turns` object, so comparing them shows whether the latest step is this request's.
     const wasKept = this.#steps.at(-1)?.turns === work.turns;
     if (!wasKept && !failures.failure) await this.#undo(work, { needsReads: !signal.aborted });
 
@@ -198,7 +199,7 @@ export class Hold<Callback> {
     this.#unlock();
   }
 
-  /** Ends the hold, and returns all its work for the current request, which will prepare it. */
+  /** Ends the hold, and hands all its work to the current request, which will prepare it. */
   handOver(): { branches: HeldBranch[]; steps: Step<Callback>[] } {
     const all = { branches: [...this.branches.values()], steps: this.#steps.splice(0) };
 
@@ -211,16 +212,18 @@ export class Hold<Callback> {
   /**
    * Interrupts the current call, and rolls everything back.
    *
-   * @returns with `needsReads`, the databases that the hold read at an isolation level that prevents lost updates, or
-   * undefined if they are unknown. The run must not write to them afterwards; see branch/reads.ts.
+   * @returns if `needsReads` is set, the databases that the hold read at an isolation level that prevents lost updates
+   * (undefined if unknown). The rollback ends that protection, so the run must not write to these databases afterwards;
+   * see branch/reads.ts.
    */
   drop({ needsReads = false } = {}): Promise<string[] | undefined> {
     const interrupted = this.#current?.work;
     interrupted?.cancel(interrupted.turns.failures.failConflict("lost-hold"));
 
     return this.#mutex.run(async () => {
-      // During the rollback, each branch records those databases in its `scope`, and each downstream hold records them
-      // in the `sender` that called it. Collect these objects first, because the rollback empties both lists.
+      // During the rollback, the databases that were read are recorded in each branch's `scope` and, for downstream
+      // holds, in each step's `sender`. Collect these objects first, because the rollback clears `branches` and
+      // `#steps`.
       const reporters = [
         ...[...this.branches.values()].map(({ branch }) => branch.scope),
         ...this.#steps.map(({ remoteHolds }) => remoteHolds.sender),
@@ -243,8 +246,8 @@ export class Hold<Callback> {
    * Undoes a step whose ticket the sender never accepted.
    *
    * Branches that the step began stay open with their snapshots, because the caller may still rely on what they read.
-   * For example, an intermediate service may have called this one, and then responded to the caller with a 404 that
-   * carried no ticket for the step.
+   * For example, the caller calls service X, which reads a row through this service and then responds with 404. That
+   * response carries no ticket for the step, but the caller may still act on it.
    */
   async #forget(work: HeldWork): Promise<void> {
     // `limit(0, …)` applies the default time limit, after which a hung connection is closed.

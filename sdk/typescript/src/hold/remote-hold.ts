@@ -28,7 +28,7 @@ export class RemoteHold {
     { url, headers }: Target,
     private readonly firstTicket: [name: string, ticket: string],
   ) {
-    // OPTIONS runs no business logic, even if a proxy removes the transaction's header.
+    // Use OPTIONS, so that no business logic runs even if a proxy removes the transaction header.
     const kept = Object.entries(headers).filter(([name]) => !PER_CALL_HEADERS.test(name));
     this.#target = { method: "OPTIONS", url, headers: Object.fromEntries(kept), withBody: false };
   }
@@ -53,7 +53,7 @@ export class RemoteHold {
     if (sender.failures.failure) throw sender.failures.failure;
 
     // A response without a valid list of receipts did not come from the service's library. A 5xx status suggests an
-    // outage, which a retry may get past. Any other status points to a configuration error.
+    // outage, so a retry may succeed. Any other status points to a configuration error.
     const listed = exchange.listed(answer);
     const what = exchange.describe(response);
     if (!listed && response.status >= 500) throw sender.failures.failConflict("lost-hold", what);

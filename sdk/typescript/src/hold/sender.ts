@@ -6,7 +6,7 @@
 // A service may also report a "protected read". Suppose one call reads a balance at an isolation level that prevents
 // lost updates, and a second call writes the new balance. The first call's transaction has ended by then, so the
 // database would no longer notice a concurrent update. The first response therefore names the database, and the run
-// fails if it also writes there.
+// fails if another branch writes to that database.
 
 import type { Turns } from "../localtx/turns.js";
 import { CallLog } from "../wire/call-log.js";
@@ -29,7 +29,7 @@ export class Sender {
   readonly log = new CallLog();
   madeCall = false;
   /**
-   * In a serializable run, whether a response was based on reads that cannot be checked for conflicts before the
+   * Whether a serializable run has received a response based on reads that cannot be checked for conflicts before the
    * commit, for example because the service rolled back.
    */
   hasUnvalidatedReads = false;

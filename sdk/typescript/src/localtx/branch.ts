@@ -51,7 +51,7 @@ export class LocalBranch implements SharedConnection {
     turns.sessionsOfBranches.push(this.sessions);
   }
 
-  /** Whether a connection that the application has not released has changed the database session's state. */
+  /** Whether any connection that is still checked out has changed the database session's state. */
   get hasChangedState(): boolean {
     return [...this.sessions].some((session) => session.changedState);
   }

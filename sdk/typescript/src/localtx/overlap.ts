@@ -20,8 +20,8 @@
 //    visible. A write in this position would fail the run, because the transaction's rollback would undo it.
 // 5. The transaction commits. After a rollback, query 4 would have been a dirty read, and the run could not commit.
 //
-// A statement from an unrelated task waits for a writer as it would for a lock. If that wait times out, a read runs
-// beside the writer, and a write fails with a conflict.
+// If the current transaction has written (it is a "writer"), a statement from an unrelated task waits for it as it
+// would for a lock. If that wait times out, a read runs beside the writer, and a write fails with a conflict.
 
 import { isRefusedWrite } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
@@ -43,7 +43,7 @@ export interface Job<T = unknown> {
   statement: Statement;
   /** The transactions that the issuing code is definitely inside. They are probably awaiting the statement. */
   inside: readonly LocalTransaction[];
-  /** The transactions whose code started the issuing task, but is not necessarily awaiting it. See ownership.ts. */
+  /** The transactions that started the issuing task but are not necessarily awaiting it. See ownership.ts. */
   ancestors: readonly LocalTransaction[];
   /** Called just before the statement runs. It may throw to reject the statement. */
   admit(): void;
@@ -104,8 +104,8 @@ export class Scheduler {
   /** The last writer for which a statement's wait timed out. Later reads do not wait for that writer again. */
   #overdueWriter?: LocalTransaction;
 
-  // Statements wait in first-in, first-out order. Autocommit reads have their own queue, because the current
-  // transaction may be awaiting one, which must then be able to overtake the statements that are blocked.
+  // Statements wait in first-in, first-out order. Autocommit reads have their own queue so that they can overtake
+  // blocked statements, because the current transaction may be awaiting one of those reads.
   readonly #autocommitReads = new Mutex();
   readonly #otherStatements = new Mutex();
 
@@ -216,7 +216,7 @@ export class Scheduler {
    *
    * As long as the request is making progress, that transaction may finish by itself, which avoids any overlap. This
    * kind of waiting has no timeout, so it does not apply to an unrelated task that is blocked by a writer. That case is
-   * a lock wait, which `#mustWaitFor` times.
+   * a lock wait, and `#mustWaitFor` enforces its timeout.
    */
   #shouldYieldTo(current: LocalTransaction, job: Job, wait: Wait): boolean {
     const waitsAsForLock = current.written && !this.#isAwaitedByCurrent(job);
@@ -292,8 +292,9 @@ export class Scheduler {
     try {
       const result = await statements.execute(statement, query);
 
-      // A function in the query may have changed a setting. Both routines check for that, so they must run before the
-      // rollback erases the evidence. A reader with further statements also saves its own settings for them.
+      // A function in the query may have changed a setting. `hideSettings` and `suspendSettings` both check for that,
+      // so one of them must run before the rollback erases the evidence. `suspendSettings` also saves the reader's
+      // settings for its later statements.
       if (reader.singleStatement) routines?.hideSettings();
       else reader.suspendedSettings = await routines?.suspendSettings();
       return result;

@@ -2,7 +2,7 @@
 //
 // A request's local transactions share one connection, so a statement may have to wait for an open transaction to end.
 // If that transaction is itself awaiting the statement, waiting would deadlock. The scheduler in overlap.ts uses this
-// file to tell the two cases apart.
+// file to determine whether it is safe to wait.
 
 import { createHook, executionAsyncResource } from "node:async_hooks";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
@@ -47,12 +47,12 @@ export class Ownership {
   /** The transactions that the running code is definitely inside. Empty if there are none, or if it is unknown. */
   known: Transactions = [];
   /**
-   * The number of statement results that are waiting for their immediate. While there are any, the request is not idle.
+   * The number of statement results that `resume` is still delivering. The request is not idle until this is zero.
    */
   delivering = 0;
   #closed = false;
 
-  /** The transactions that the running code is either inside, or was started from without being awaited. */
+  /** The transactions that started the running code, directly or indirectly. They may or may not be awaiting it. */
   get ancestors(): Transactions {
     return currentOrigin() ?? [];
   }

@@ -65,8 +65,8 @@ export class Savepoints {
   start(transaction: LocalTransaction): void {
     this.settings.check(transaction);
 
-    // A transaction is `stale` if another one has committed a write since its first statement. Above READ COMMITTED it
-    // must not see that write, but on a shared connection it would.
+    // A transaction is `stale` if, since its first statement, another transaction has committed a write. Above READ
+    // COMMITTED it must not see that write, but on a shared connection it would.
     const { isolation } = transaction.mode;
     if (transaction.stale && isolation && isStricter(isolation, "read committed")) {
       throw this.failOverlap(`one at the level ${isolation} would see what another has written since its first read`);
@@ -121,7 +121,10 @@ export class Savepoints {
     }
   }
 
-  /** Counts the write for the warning about subtransactions, and notes whether the transaction has only locked rows. */
+  /**
+   * Counts the write, so that the library can warn about too many subtransactions, and notes whether the transaction
+   * has only locked rows.
+   */
   #noteWrite(transaction: LocalTransaction, { isLockingRead }: Statement): void {
     if (countSubtransaction(this.statements, transaction)) this.turns.hasManySubtransactions = true;
     if (this.branch.dialect.rollbackReleasesLocks) {
@@ -203,7 +206,7 @@ export class Savepoints {
     this.onVacate?.();
   }
 
-  /** Records that another transaction is reading inside the current one's savepoints, where it can see its writes. */
+  /** Records that another transaction is reading, and can see the current transaction's uncommitted writes. */
   noteReader(): void {
     for (const scope of this.#savepoints) scope.seenByReader ||= scope.transaction.written;
   }
@@ -248,8 +251,8 @@ export class Savepoints {
    * update.
    *
    * Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
-   * database would reject A's write. Here it sees only one transaction, so the library must do the check: B's commit
-   * marks A as `stale`, and a stale transaction must not commit writes.
+   * database would reject A's write. In a branch, A and B share one database transaction, so the library must do the
+   * check: B's commit marks A as `stale`, and a stale transaction must not commit writes.
    */
   async #checkCommit(transaction: LocalTransaction): Promise<void> {
     const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);

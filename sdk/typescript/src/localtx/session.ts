@@ -20,7 +20,10 @@ import type { Turns } from "./turns.js";
 /** An application statement, as received from a driver adapter. */
 export interface Query<T> {
   text: string;
-  /** A copy of the parameters, and whether one that could not be copied has been modified since the call. */
+  /**
+   * A copy of the parameters, taken when the application issued the statement. `changed` is true if a parameter could
+   * not be copied and has been modified since then.
+   */
   values: { readonly copy: unknown; readonly changed: boolean };
   /** Sends the statement on the branch's connection. */
   send(): Promise<T>;
@@ -31,7 +34,7 @@ export interface Query<T> {
 /** The state shared by all of a request's sessions in one branch. */
 export interface SharedConnection {
   readonly branch: Branch;
-  /** The request's mutex for database operations (`inTurn`), and its record of work in progress and failures. */
+  /** Serializes the request's database operations (`inTurn`), and tracks its pending work and failures. */
   readonly turns: Turns;
   readonly savepoints: Savepoints;
   readonly scheduler: Scheduler;
@@ -53,7 +56,7 @@ export class Session {
 
   /** In MariaDB and MySQL, SET TRANSACTION applies to the next transaction. */
   #nextMode: Mode = {};
-  /** The last savepoint that was not set, because its transaction had already failed. */
+  /** The name in the last SAVEPOINT command that was rejected because its transaction had already failed. */
   #refusedSavepoint?: string;
   /** Keeps statements in order, because an application may send several without awaiting each one. */
   readonly #order = new Mutex();
@@ -103,8 +106,8 @@ export class Session {
         : this.#run(statement, query, { inside, ancestors });
     });
 
-    // When the awaiting code continues, it is inside this connection's transaction and any that it was inside before.
-    // Record that for its next statement.
+    // When the calling code resumes, it is inside this connection's transaction as well as those in `inside`. Record
+    // the ones that are still open, because the scheduler needs them for the next statement.
     const resume = () => {
       const open = turns.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
       return turns.ownership.resume(open.map((scope) => scope.transaction));
@@ -297,8 +300,9 @@ export class Session {
     if (this.#released) return;
     this.#released = true;
 
-    // The shared database session cannot really be discarded yet. If this connection changed its state, keep it in
-    // `sessions`, so that later connections cannot inherit the state and the real connection is not reused.
+    // The shared database session cannot really be discarded yet. If this connection changed the session's state, keep
+    // the connection in `sessions`, so that later connections cannot inherit the state and the real connection is not
+    // reused.
     const leave = () => (discard && this.changedState) || sessions.delete(this);
     if (!this.scope && !turns.ended) leave();
 

@@ -38,8 +38,8 @@ export class Settings {
   async save(transaction: LocalTransaction, { localSettings, sessionSettings }: Statement): Promise<void> {
     transaction.savedSettings ||= localSettings.length > 0;
 
-    // Restoring needs the setting's name, which is unknown if the SQL computes it. It is also impossible if one
-    // statement changes a setting both locally and for the session, because it is unclear which value should remain.
+    // A setting cannot be restored if the SQL computes its name. Nor can it be restored if one statement changes it
+    // both locally and for the session, because it is unclear which value should remain.
     const hasBothScopes = localSettings.some((name) => sessionSettings.includes(name));
     const cannotRestore = hasBothScopes || ![...localSettings, ...sessionSettings].every(isKnown);
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;

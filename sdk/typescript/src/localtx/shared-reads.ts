@@ -8,7 +8,7 @@
 // Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
 // second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
 // committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and
-// fails the run if it has. The answer says something about the reads only if nothing else has written, so sharing stops
+// fails the run if it has. A write can be attributed to the reads only if nothing else has written, so sharing stops
 // at the branch's first write.
 
 import type { SharedSavepoints } from "../branch/dialect.js";
@@ -49,8 +49,8 @@ export class SharedReads {
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // Assume that any local transaction may write. That is where users are told to put a SELECT with side effects, so
-    // its write must not be blamed on the plain reads that follow.
+    // Assume that any local transaction may write. Users are advised to run a SELECT with side effects in a local
+    // transaction, so a write made there must not be blamed on the plain reads that follow.
     if (!isAutocommit) statements.noteMayHaveWritten();
 
     // Reuse the savepoint if its RELEASE can still be cancelled and the branch has not written. If `writes` is

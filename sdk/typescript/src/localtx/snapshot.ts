@@ -8,7 +8,7 @@ import type { LocalTransaction } from "./transaction.js";
 
 /** Prevents a local transaction from silently inheriting an earlier one's snapshot, across all calls on a branch. */
 export class Snapshot {
-  /** The transaction whose statement may have fixed the snapshot. */
+  /** The transaction whose statement may have established the snapshot. */
   #firstReader?: LocalTransaction;
 
   constructor(private readonly branch: Branch) {}
@@ -16,9 +16,9 @@ export class Snapshot {
   /**
    * Fails the run if the transaction would read from an older transaction's snapshot.
    *
-   * At REPEATABLE READ, the first non-locking read fixes the snapshot for the whole branch. Suppose a handler looks up
-   * its user, and then begins a transaction that locks a flight and counts its bookings. The count would miss any
-   * bookings that were committed since the lookup, despite the lock.
+   * At REPEATABLE READ, the first non-locking read establishes the snapshot for the whole branch. Suppose a handler
+   * looks up its user, and then begins a transaction that locks a flight and counts its bookings. The count would miss
+   * any bookings that were committed since the lookup, despite the lock.
    *
    * The library cannot tell whether the code depends on a fresh snapshot, so the application must choose. Declaring
    * READ COMMITTED gives every read current data, and declaring REPEATABLE READ accepts the shared snapshot.

@@ -12,7 +12,8 @@ export class Statements {
   /** Detects a local transaction that would inherit an outdated snapshot in MariaDB or MySQL. */
   readonly snapshot: Snapshot;
   /**
-   * Whether the branch has written. Consecutive SELECTs may share a savepoint only until it has (see shared-reads.ts).
+   * Whether the branch has written. Consecutive SELECTs may share a savepoint only before the first write (see
+   * shared-reads.ts).
    *
    * - `none`: as far as the library knows, it has not.
    * - `unknown`: something may have written, such as a function call, so the database must be asked.
@@ -72,7 +73,7 @@ export class Statements {
       this.noteMayHaveWritten();
 
       // A conflict fails the whole run. The exception is a lock timeout that the application asked for, as with NOWAIT
-      // (the `own-wait` trait), and is therefore prepared to handle.
+      // (the `own-wait` trait), because the application expects to handle that error.
       const conflict = conflictOf(cause);
       const expected = conflict === "lock-timeout" && (traits.has("own-wait") || branch.ownLockTimeout);
       if (conflict && !expected) {

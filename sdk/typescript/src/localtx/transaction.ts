@@ -14,8 +14,8 @@ export class LocalTransaction {
   /** The outermost scope, which stands for the transaction itself. */
   readonly root: Scope = new Scope(this);
   /**
-   * Whether the transaction is known to have written or locked rows. False proves nothing, because even a SELECT can
-   * write through a stored function, so the database must then be asked.
+   * Whether the transaction is known to have written or locked rows. If this is false, only the database can tell,
+   * because even a SELECT can write through a stored function.
    */
   written = false;
   /** Whether the transaction has been counted toward the warning about too many PostgreSQL subtransactions. */
@@ -27,16 +27,19 @@ export class LocalTransaction {
   /** The sequence numbers, within the branch, of the transaction's first and latest statements. */
   firstStatement = 0;
   lastStatement = 0;
-  /** Another transaction has committed a write since this one first read, so a write here could lose that update. */
+  /**
+   * Whether another transaction has committed a write since this one first read. If so, a write by this transaction
+   * could cause a lost update.
+   */
   stale = false;
   /**
-   * The request used another connection while this transaction was open. A callback registered during that time may
-   * therefore belong to a concurrent task, rather than to this transaction.
+   * Whether the request used another connection while this transaction was open. A callback registered during that time
+   * may therefore belong to a concurrent task, rather than to this transaction.
    */
   overlapped = false;
-  /** The transaction changed session state, which its rollback must undo in PostgreSQL. */
+  /** Whether the transaction changed session state. In PostgreSQL, a rollback must undo that change. */
   changedSession = false;
-  /** The transaction changed a transaction-level setting, for example with SET LOCAL. */
+  /** Whether the transaction changed a transaction-level setting, for example with SET LOCAL. */
   savedSettings = false;
   /** The transaction's SET LOCAL values, saved while another transaction uses the connection. */
   suspendedSettings?: string;
@@ -53,10 +56,10 @@ export class Scope {
   readonly path: Scope[];
   /** The transaction's `keptWrites` when this scope began. A rollback restores that value. */
   readonly earlierWrites: number;
-  /** A statement has failed, so PostgreSQL would accept only a rollback. */
+  /** Whether a statement has failed, after which PostgreSQL would accept only a rollback. */
   failed = false;
   rolledBack = false;
-  /** Another local transaction may have read this scope's uncommitted writes. */
+  /** Whether another local transaction may have read this scope's uncommitted writes. */
   seenByReader = false;
 
   constructor(

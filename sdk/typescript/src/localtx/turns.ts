@@ -20,11 +20,11 @@ export class Turns {
   readonly ownership = new Ownership();
   /** For each branch, the connections that the application has checked out, each with its open transaction, if any. */
   readonly sessionsOfBranches: ReadonlySet<{ readonly scope?: Scope }>[] = [];
-  /** The request accepts no more statements or calls. */
+  /** Whether the request has stopped accepting statements and calls. */
   ended = false;
   /** Whether the application attempted a statement or a call after the request had ended. */
   wasUsedTooLate = false;
-  /** A branch has written in so many savepoints that PostgreSQL slows down. The request then logs a warning. */
+  /** Whether a branch has written in enough savepoints to slow PostgreSQL down. If so, a warning is logged. */
   hasManySubtransactions = false;
   /** The number of calls in progress. */
   calls = 0;
@@ -42,7 +42,7 @@ export class Turns {
     readonly failures: Failures,
   ) {}
 
-  /** A statement or a call is in progress. */
+  /** Whether a statement or a call is in progress. */
   get isBusy(): boolean {
     return this.calls + this.#operations.size > 0;
   }
@@ -89,8 +89,8 @@ export class Turns {
 
   /**
    * Waits for operations that the application started but did not await, such as inserting an audit row. They are part
-   * of the request too. It also waits one event loop iteration after each, because an ORM needs several ticks to issue
-   * its next statement.
+   * of the request too. After each one, this method waits for an extra event loop iteration, because an ORM needs
+   * several ticks to issue its next statement.
    */
   async drain(signal = this.signal): Promise<void> {
     do {

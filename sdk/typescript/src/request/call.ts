@@ -51,8 +51,8 @@ class Call<T> {
   readonly #holds: RemoteHold[] = [];
   #wrote = false;
   /**
-   * In a serializable run, describes the first response that reported work, until that work is kept. If this is still
-   * set when the call ends, the work was discarded, and the error message names this response.
+   * A description of the first response that carried receipts or tickets, for use in an error message. It is set only
+   * in a serializable run, and `#keep` clears it. If it is still set when the call ends, work was discarded.
    */
   #pendingSource?: string;
 
@@ -114,7 +114,8 @@ class Call<T> {
         );
       }
 
-      // Roll back the holds that were not kept. If the run continues, it needs to learn what they have read.
+      // Roll back the holds that were not kept. If the run continues, ask which databases they read, because a later
+      // write to one of those databases could lose an update.
       const runContinues = !request.failure && !request.ended;
       await Promise.all(this.#holds.map((hold) => hold.drop(request.sender, runContinues)));
       unlock?.();
@@ -133,7 +134,7 @@ class Call<T> {
     this.#pendingSource = undefined;
   }
 
-  /** The library follows redirects itself, because an HTTP client would hide their receipts. */
+  /** Sends the call and follows redirects. If the HTTP client followed them, their receipts would be lost. */
   async #sendAll(first: Target): Promise<CallResponse<T>> {
     const { request, call } = this;
 
@@ -148,7 +149,8 @@ class Call<T> {
         for (const participant of answer.receipts?.reads ?? []) request.sender.protectedReads.add(participant);
         await exchange.checkFailure(answer, this.#secondCallAdvice(logged));
 
-        // `checkFailure` has thrown for every failure except a conflict, whose response the application still gets.
+        // `checkFailure` throws for every failure except a conflict. After a conflict, the application still gets the
+        // response.
         if (answer.receipts?.words[0] === "failed") return response;
         this.#receive(exchange, answer, target, tickets);
         if (request.serializable) checkConfirmation(request.sender, answer, exchange.describe(response));
@@ -198,7 +200,7 @@ class Call<T> {
     }
   }
 
-  /** If the run has opened two branches in one database, returns any advice that the earlier calls suggest. */
+  /** Returns advice, based on the call log, for the error raised when a run opens two branches in one database. */
   #secondCallAdvice(logged: LoggedCall): string | undefined {
     const { sender, role, failures, usedPool } = this.request;
     const askedToHold = failures.holdMode !== "not asked";
@@ -219,8 +221,8 @@ class Call<T> {
     if (onlyRedirects || (failed && !receipts?.readOnly)) return;
 
     // A returned ticket is valid only if the request asked for holds, and the ticket names the process that has the
-    // hold. It must also not replace the placeholder BUSY, which stands for an upstream service that is waiting for
-    // this call, and whose hold the call therefore cannot have changed.
+    // hold. It also must not replace the placeholder BUSY. That placeholder marks an upstream service that is waiting
+    // for this call, so the call cannot have changed that service's hold.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsAreValid = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);

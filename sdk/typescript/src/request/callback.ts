@@ -24,8 +24,8 @@ export interface ScopedCallback extends Callback {
   /** The local transactions and savepoints that were open when the callback was registered. */
   scopes: Scope[];
   /**
-   * The local transactions whose own code is known to have registered the callback. This may be fewer than `scopes`
-   * suggests, because a concurrent task of the same request can have a transaction open too.
+   * The local transactions that are known to enclose the code that registered the callback. `scopes` may include
+   * others, because a concurrent task of the same request can have a transaction open too.
    */
   inside: readonly LocalTransaction[];
 }
@@ -44,7 +44,8 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
 
     // Suppose that two tasks run under Promise.all. One rolls back its transaction, while the other registers a
     // callback that sends an email. Dropping the callback would lose the email for work that commits, but keeping a
-    // callback of the first task would announce work that was undone. If the owner is uncertain, the request must fail.
+    // callback of the first task would announce work that was undone. If it is unclear which task registered the
+    // callback, the request must fail.
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(

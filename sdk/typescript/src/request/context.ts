@@ -121,7 +121,7 @@ function addCallback(callback: () => unknown, after: Ending): boolean {
  * Declares that the handler neither reads nor modifies rows written by other calls in the same run, for example when
  * there is one call per order item. Each call then gets its own branch, instead of failing with `second-call`.
  *
- * Independent calls cannot see each other's writes, wait for each other's locks, and can lose updates. The
+ * Independent calls can block on each other's locks, can lose updates, and cannot see each other's writes. The
  * transaction's `hold` option has none of these risks.
  *
  * Call this before the request's first statement; afterwards it throws. It does nothing outside a transaction, and
@@ -170,7 +170,8 @@ export function checkSender(request: Request, session: Session): void {
   }
 
   // Inside `outside()`, the application expects a statement to commit immediately, which is impossible on the branch's
-  // connection. There is no such expectation if the connection is in a local transaction (`session.scope`).
+  // connection. A statement in a local transaction (`session.scope`) is allowed, because it is not expected to commit
+  // immediately.
   if (isOutside() && !session.scope && !request.ended) {
     const message =
       "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +

@@ -15,7 +15,7 @@ import { type Ending, runCallbacks, type ScopedCallback, trackCallbacks, without
 
 /** A write outside the request's own databases: a call that wrote, or a payload. */
 interface RemoteWrite {
-  /** The local transactions and savepoints that were open at the time. */
+  /** The local transactions and savepoints that were open when the call was made or the payload was added. */
   scopes: Scope[];
   response?: CallResponse<unknown>;
 }
@@ -64,7 +64,7 @@ export class Effects {
     }
   }
 
-  /** Registers a callback. It runs outside the transaction, but keeps the application's context, such as its tenant. */
+  /** Registers a callback. It runs outside the transaction, but keeps other async context, such as the tenant. */
   addCallback(callback: () => unknown, after: Ending, scopes = this.turns.openScopes): void {
     const run = AsyncResource.bind(() => outside(callback));
     this.callbacks.push({ run, after, scopes, inside: this.turns.ownership.known });

@@ -62,7 +62,10 @@ export class OrdinaryRequest implements IncomingRequest {
 
   constructor(readonly reply?: Reply) {}
 
-  /** Marks the work as outside, which strict pools allow. This also replaces any context leaked by another request. */
+  /**
+   * Runs `work` as outside work, so that even a strict pool accepts its statements without a transaction. This also
+   * replaces any context leaked by another request.
+   */
   run<T>(work: () => T): T {
     return enter("outside", work);
   }
@@ -154,8 +157,8 @@ export class JoinedRequest implements IncomingRequest {
       );
     }
 
-    // The handler threw but only read, so there is normally nothing to prepare. A serializable run is different,
-    // because it prepares read-only branches too. A failed handler's branches must never be prepared, so roll back.
+    // If the handler threw, it has only read, so there is normally nothing to prepare. However, a serializable run also
+    // prepares read-only branches. A failed handler's branches must never be prepared, so roll back in that case.
     if (this.#handlerFailed && request.serializable && !request.hold) return this.#endAfterFailure();
 
     if (!request.hold) return this.#prepare();
@@ -167,7 +170,7 @@ export class JoinedRequest implements IncomingRequest {
    *
    * Its reads still matter: the caller may, for example, create a resource because this request returned 404. In a
    * hold, the database transaction therefore stays open, so that the read and the write share it. Without a hold, the
-   * transaction is rolled back, and the header tells the caller in which databases such a write could lose an update.
+   * transaction is rolled back, and the header lists the databases in which a later write could cause a lost update.
    */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
@@ -287,7 +290,7 @@ export class JoinedRequest implements IncomingRequest {
       unavailable: request.failures.unavailable,
       serializable: this.#confirmsLevel(kept !== undefined),
       service: service?.name,
-      // Tells the caller that only one database can be involved. It uses this to improve error messages.
+      // Tells the caller that only one database can be involved. The caller uses this to improve its error messages.
       leaf: !request.sender.madeCall && request.branches.size <= 1,
       reason: request.failure?.message,
     });
@@ -295,8 +298,8 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   /**
-   * Reports whether the response may be marked serializable, which promises that everything the request read is checked
-   * for conflicts before the commit. See serializable.ts.
+   * Reports whether the response may be marked serializable. The mark guarantees that everything the request read is
+   * checked for conflicts before the commit. See serializable.ts.
    */
   #confirmsLevel(keepsWork: boolean): boolean {
     const { request } = this;

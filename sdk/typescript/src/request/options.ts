@@ -3,7 +3,7 @@
 
 import type { IsolationLevel } from "../branch/isolation.js";
 
-/** Options that control how a route participates in transactions. Set on the service, they apply to all routes. */
+/** Options that control how a route participates in transactions. Service-level values apply to all routes. */
 export interface RouteOptions {
   /**
    * How the route treats transactions. If this is unset, transactional requests are rejected with status 403.
@@ -18,15 +18,16 @@ export interface RouteOptions {
    * The isolation level to use in a caller's transaction. By default, the request's first statement determines it.
    *
    * A route can join a serializable transaction only if it declares "serializable". The option does not affect requests
-   * outside a transaction. In PostgreSQL, you must therefore move all code that writes to the route's tables to
-   * SERIALIZABLE before you declare that level.
+   * outside a transaction. PostgreSQL detects serialization conflicts only between SERIALIZABLE transactions, so in
+   * that database you must move all code that writes to the route's tables to SERIALIZABLE before you declare that
+   * level.
    */
   isolation?: IsolationLevel;
   /**
    * Allows a request to use a database that its transaction already uses, as when two services share one. This is
-   * equivalent to calling `independent()` at the start of the handler, and carries the same risks. The transaction's
-   * other work in that database must be declared independent too. A serializable transaction that calls an independent
-   * route fails with `rollback-only`.
+   * equivalent to calling `independent()` at the start of the handler, and carries the same risks, such as lost
+   * updates. The transaction's other work in that database must be declared independent too. A serializable transaction
+   * that calls an independent route fails with `rollback-only`.
    */
   independent?: boolean;
 }
@@ -50,7 +51,7 @@ export interface ServiceOptions extends RouteOptions {
   serviceName?: string;
   /**
    * The maximum number of connections per pool that may be held between calls. Defaults to three quarters of the pool's
-   * size, or 8 if the pool is unlimited. 0 disables holds, so that the service prepares after every call.
+   * size, or 8 if the pool is unlimited. A value of 0 disables holds, so that the service prepares after every call.
    */
   maxHolds?: number;
 }

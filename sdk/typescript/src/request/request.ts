@@ -67,12 +67,12 @@ export class Request {
   readonly name: string;
   readonly role: RequestOptions["role"];
   readonly lockTimeout: number;
-  /** The HTTP client that sent this request would lose the receipts of a redirect, so the handler must not send one. */
+  /** Whether the handler must not redirect, because the caller's HTTP client would lose that response's receipts. */
   readonly noRedirect: boolean;
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   readonly serializable: boolean;
   isolation?: IsolationLevel;
-  /** Whether the application allows this request a branch of its own in a database that the run already uses. */
+  /** Whether this request may open its own branch in a database that the run already uses. */
   independent: boolean;
 
   readonly failures: Failures;
@@ -164,7 +164,7 @@ export class Request {
   get scope(): BranchScope {
     const { name, lockTimeout, isolation, serializable, independent, signal, failures } = this;
 
-    // A service tells its caller which databases it has read, because a write there by a later call could lose an
+    // A service tells its caller which databases it has read, because a write there by a later call could cause a lost
     // update (see branch/reads.ts). A serializable run does not need this, because it keeps all its branches until the
     // decision.
     const reportsReads = this.role === "service" && !serializable;
@@ -300,7 +300,7 @@ export class Request {
     return this.hold?.keep(this.#heldWork, withCallbacks ? this.effects.callbacks : []);
   }
 
-  /** Ends a hold, and takes ownership of all its work up to and including the ticket's step. */
+  /** Ends a hold and takes ownership of all its work up to and including the ticket's step. */
   async takeOver(hold: Hold<ScopedCallback>, ticket?: string): Promise<void> {
     await this.enterHold(hold, ticket);
 
@@ -313,7 +313,7 @@ export class Request {
     }
   }
 
-  /** Makes the held branches ready for the next call, and reports whether this one only read. */
+  /** Makes the held branches ready for the next call, and reports whether the current call was read-only. */
   async endCall(): Promise<boolean> {
     this.checkAlive();
     await this.#eachHeld((held) => held.endCall());
@@ -341,7 +341,7 @@ export class Request {
     await this.#eachHeld((held) => held.rollBackCall());
 
     // The writes that this call made in other services must be undone too. A ticket stands for all of a service's work
-    // up to that point, so there is no way to keep only its reads. Discard everything that the calls returned.
+    // up to that point, so there is no way to keep only its reads. Discard everything that those services returned.
     if (this.effects.hasRemoteWrites) {
       this.sender.hasUnvalidatedReads = true;
       this.sender.receipts.clear();

@@ -1,5 +1,5 @@
 // Looks up the options for an incoming request. This happens before the application's router runs, because the options
-// must also apply to statements made by the application's middleware.
+// must also apply to SQL statements issued by the application's middleware.
 
 import { checkIsolation } from "../branch/isolation.js";
 import type { RouteOptions, ServiceOptions } from "./options.js";

@@ -12,8 +12,8 @@
 //    so no database notices the conflict.
 //
 // To close the gap, a service adds the flag `serializable` to its response header only if all its reads will be
-// validated. The flag is called the "confirmation". After a response without it, the receiver's work can no longer
-// commit. This also catches responses from gateways, and from libraries that do not support serializable transactions.
+// validated. The flag is called the "confirmation". A request that receives a response without it can no longer commit.
+// This also catches responses from gateways, and from libraries that do not support serializable transactions.
 //
 // See rule L17 in docs/design/serializable.md.
 
@@ -28,9 +28,9 @@ import type { Route } from "./route.js";
  * if it was missing or invalid. `source` describes the call for the error message.
  */
 export function checkConfirmation(sender: Sender, { response, receipts }: Answer<unknown>, source: string): void {
-  // The header reports writes if it lists receipts, or holds (`tickets`) that are not marked read-only. A service never
-  // sends those with an error status, so that combination means that a gateway changed the status. The library discards
-  // the work of a failed call, so the service's confirmation no longer counts.
+  // The header reports writes if it contains receipts, or if it contains tickets for holds and is not marked read-only.
+  // A service never reports writes with an error status, so that combination means that a gateway changed the status.
+  // The library discards the work of a failed call, so the service's confirmation no longer counts.
   const hasWrites = receipts && (receipts.words[0] !== "none" || (receipts.tickets.size > 0 && !receipts.readOnly));
   const workIsDiscarded = response.status >= 400 && hasWrites;
   if (receipts?.serializable && !workIsDiscarded) return;
@@ -60,7 +60,7 @@ function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
   }
 
   // A hold normally keeps a failed call's branch open, so list the exceptions: holds are disabled in the service, the
-  // call is part of a cycle (A calls B, which calls back into A), or the service had to roll back work in further
+  // call is part of a cycle (A calls B, which calls back into A), or the service had to roll back work in downstream
   // services.
   return (
     "Return the call's error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the " +

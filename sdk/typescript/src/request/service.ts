@@ -37,7 +37,7 @@ import { RequestFromTest } from "./test-mode.js";
 export interface RequestHead {
   /** The HTTP method that the caller sent, in upper case. */
   method: string;
-  /** The method that the router sees, if middleware may have overridden it. This one selects the route. */
+  /** The method after any override by middleware. If set, it is used instead of `method` to select the route. */
   effectiveMethod?: string;
   /** The URL's full path, without the query string. */
   path: string;
@@ -102,8 +102,8 @@ export class Service {
 
   /**
    * Decides how to handle a request. Call this for every request, including OPTIONS requests and those without a
-   * transaction, and await the result. The result is a promise only if the run uses holds, whose calls are served one
-   * at a time.
+   * transaction, and await the result. The result is a promise only if the run uses holds, because the calls in a hold
+   * are served one at a time.
    *
    * Afterwards, remove `TRANSACTION_HEADER` from the request. If a handler forwarded it along with the other headers,
    * the next service would prepare work that is never committed.
@@ -128,8 +128,8 @@ export class Service {
 
   /**
    * Returns the reply to a request that ends one of this service's holds or belongs to another replica, and undefined
-   * for any other request. `receive` handles these requests too. Call this method earlier if `receive` runs after CORS
-   * or authentication middleware, which would respond to them first.
+   * for any other request. `receive` handles these requests too. However, if CORS or authentication middleware runs
+   * before `receive`, it would respond to them first. In that case, call this method ahead of that middleware.
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
     // Tickets have the form NAME@HOLDER.STEP. This quick test spares other requests a second signature check.
@@ -196,7 +196,7 @@ export class Service {
     if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
 
     // The run may continue after the drop, and base a write on what the hold read. The reply therefore lists the
-    // databases in which such a write could lose an update. If they are unknown, the run must fail.
+    // databases in which such a write could lose an update. If that list is unavailable, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
       const reason = "the hold has ended, but its reads are unknown";

@@ -7,7 +7,7 @@ export function sleep(ms: number, signal: AbortSignal): Promise<boolean> {
   return delay(ms, true, { signal }).catch(() => false);
 }
 
-/** Settles like the promise, or rejects as soon as the signal aborts. */
+/** Resolves or rejects when `promise` does, but rejects as soon as the signal aborts. */
 export function race<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
     const abort = () => reject(signal.reason);

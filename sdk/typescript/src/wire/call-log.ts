@@ -1,9 +1,9 @@
-// Records a request's outgoing calls, for the diagnostic report after a rollback (L14) and for error messages.
+// Records a request's outgoing calls, for the diagnostic report after a rollback and for error messages.
 //
-// A `second-call` error means that a run used the same database in two separate database transactions (L3). The remedy
+// A `second-call` error means that a run used the same database in two separate database transactions. The remedy
 // depends on the cause. Two calls to one service need the `hold` option, which makes them share a transaction. That
 // does not help if two services share a database, or if a proxy repeated a call. The log often shows which case
-// applies.
+// applies. See rules L3 and L14 in docs/design/libraries.
 
 import type { Receipts } from "./response.js";
 import { INDEPENDENT, ONLY_HOLD, REPEATED, REPEATED_OR_SHARED, SAME_DATABASE } from "./second-call.js";
@@ -42,17 +42,16 @@ export class CallLog {
     if (kind !== "second-call") return undefined;
     const others = this.calls.filter((call) => call !== second);
 
-    // If a hold was requested, only the service knows why it did not use one.
+    // If a hold was requested, only the service knows why the calls did not share a branch, so keep its advice.
     const first = others.find((call) => hasUsed(call, participant));
     if (first) return own.askedToHold ? undefined : adviceForPair(first.receipts, second.receipts);
 
     // An earlier call to the same host got no response, so this call is probably the HTTP client's retry.
     if (others.some((call) => call.host === second.host && lostResponse(call))) return REPEATED;
 
-    // No known call has used the database. That proves something only if the log covers the whole run: this is the
-    // caller, all other calls have finished, and the failing service is a `leaf`, which called no others and used at
-    // most one pool. If no other work could have opened the first branch either, this call must have been delivered
-    // twice.
+    // No known call has used the database. That is conclusive only if the log covers the whole run: this request is the
+    // caller, all other calls have finished, and the failing service is a `leaf` (it made no calls and used at most one
+    // pool). If no other work could have opened the first branch either, this call must have been delivered twice.
     const seesWholeRun = own.inCaller && second.receipts?.leaf && others.every(({ ended }) => ended);
     if (!seesWholeRun) return undefined;
     return own.usedPool || others.some(mayHideBranch) ? REPEATED_OR_SHARED : REPEATED;
@@ -83,9 +82,9 @@ function mayHideBranch({ receipts }: LoggedCall): boolean {
 }
 
 /**
- * Returns advice for two calls that used the same database. Different names prove that two services share the database
- * only if neither made calls of its own. Otherwise both may have called the same third service, in which case a hold
- * solves the problem.
+ * Returns advice for two calls that used the same database. Different service names prove that two services share the
+ * database only if neither made calls of its own. Otherwise both may have called the same third service, in which case
+ * a hold solves the problem.
  */
 function adviceForPair(first?: Receipts, second?: Receipts): string {
   if (first?.leaf && second?.leaf && first.service !== second.service) {

@@ -5,19 +5,20 @@
  *
  * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster refused,
  *   for example after a database failover. No retries are left.
- * - `second-call`: the run has already used that database in a separate database transaction. If both calls go to one
- *   service, set the transaction's `hold` option. If two services, or a service and the caller, share the database, let
- *   one of them do the work, or declare both independent if they share no rows.
+ * - `second-call`: the run tried to use a database that it had already used in a separate database
+ *   transaction. If both uses are calls to one service, set the transaction's `hold` option. If two services, or a
+ *   service and the caller, share the database, let one of them do the work, or declare both independent if they share
+ *   no rows.
  * - `missing-receipt`: a call succeeded without returning receipts, so the service may have committed its work outside
  *   the transaction.
  * - `rollback-only`: the transaction is not allowed to commit for some other reason, which the message gives.
  * - `timeout`: the run exceeded its timeout.
  * - `aborted`: the cluster decided to abort, for example because a participant rejected its payload.
  * - `already-committed`: a transaction with the same id (the idempotency key) has already committed.
- * - `unknown-outcome`: the transaction still commits or rolls back atomically, and `Client.get` returns the outcome.
- *   There are two exceptions. If `reason` starts with HEURISTIC, the transaction may have committed only in part, and
- *   an operator must check the data. If `reason` is ONE_PHASE, the response to a one-phase commit was lost; the cluster
- *   has no record of it, so check the data.
+ * - `unknown-outcome`: the caller could not determine whether the transaction committed. It still commits or rolls back
+ *   atomically, and `Client.get` returns the outcome. There are two exceptions. If `reason` starts with HEURISTIC, the
+ *   transaction may have committed only in part, and an operator must check the data. If `reason` is ONE_PHASE, the
+ *   response to a one-phase commit was lost; the cluster has no record of it, so check the data.
  * - `no-transaction`: the operation requires a transaction, but none is active or the request has already ended.
  * - `cluster`: the cluster rejected the request, or could not be reached.
  */
@@ -48,7 +49,7 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   readonly id?: string;
   /** The cluster's code for an abort, such as CONDITION, or for an error, such as PERMISSION_DENIED. */
   readonly reason?: string;
-  /** The participant that caused an abort or a refusal by the cluster, or that received a second call. */
+  /** The participant involved in an abort, a refusal by the cluster, or a `second-call` error. */
   readonly participant?: string;
 
   /** Makes `instanceof` recognize errors created by another copy of this library. */

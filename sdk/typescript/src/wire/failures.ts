@@ -33,7 +33,7 @@ export class Failures {
   conflict?: ConflictKind;
   /** The participant in which the failure occurred, if it came from a database. */
   participant?: string;
-  /** Whether a database or service was unavailable. This only affects the report, and does not fail the run. */
+  /** Whether a database or service was unavailable. This is used only for diagnostics, and does not fail the run. */
   unavailable = false;
   /** The first reason passed to `forbidSuccess`. */
   veto?: string;
@@ -106,8 +106,8 @@ export class Failures {
   }
 
   /**
-   * Makes the request fail with `rollback-only` if it would otherwise succeed. If the application fails anyway, it
-   * keeps its own error, which is more useful.
+   * Makes the request fail with `rollback-only` if it would otherwise succeed. If the application fails anyway, its own
+   * error is reported instead, because that is more useful.
    */
   forbidSuccess(reason: string): void {
     this.veto ??= reason;

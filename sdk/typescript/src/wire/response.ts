@@ -14,11 +14,11 @@ export interface Receipts {
   words: string[];
   /** One token for each service that has left its work open for further calls, instead of preparing it. */
   tickets: Tickets;
-  /** Whether the call only read. Sent only together with tickets. */
+  /** Whether the call was read-only. Sent only together with tickets. */
   readOnly: boolean;
   /**
-   * The databases that were read at an isolation level that prevents lost updates, in transactions that have now ended.
-   * A later write by the same run would lack that protection, and must fail (L3).
+   * The databases that the run must no longer write to (L3). Each was read at an isolation level that prevents lost
+   * updates, but that protection ended with the database transaction that performed the read.
    */
   reads: string[];
   /** The participant in which the failure occurred. */

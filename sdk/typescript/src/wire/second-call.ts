@@ -1,4 +1,5 @@
-// The advice in `second-call` errors, which occur when a run tries to open a second branch in the same database (L3).
+// The advice in `second-call` errors, which occur when a run tries to open a second branch in the same database. See
+// rule L3 in docs/design/libraries/request.md.
 //
 // The second branch could not see the first one's writes, and might wait for its locks. If both calls go to one
 // service, the remedy is a hold, which keeps one branch open across the calls. Otherwise the application can declare
@@ -27,8 +28,9 @@ export const REPEATED_OR_SHARED =
   `service, the caller or a second pool uses the same database: ${INDEPENDENT}`;
 
 /**
- * The default advice, keyed by whether the request uses a hold and, if not, why. Unless it was asked to hold, a service
- * cannot tell which service received the first call, so that advice covers both possibilities.
+ * The default advice, keyed by whether the request uses a hold and, if not, why. If the caller did not ask for holds, a
+ * service cannot tell whether the first call went to itself or to another service, so the "not asked" advice covers
+ * both cases.
  *
  * "call-back" refers to a call cycle: service A calls B, and B calls A while A's first request is still running.
  */

@@ -34,8 +34,8 @@ export interface RunParameters {
   /** Set only in the request that ends a hold. */
   end?: End;
   /**
-   * The sender's HTTP client would follow a redirect and lose its receipts, so the handler must not redirect. This
-   * library honors the flag, but never sends it.
+   * The sender's HTTP client would follow a redirect and lose the receipts in the redirect response, so the handler
+   * must not redirect. This library honors the flag, but never sends it.
    */
   noRedirect?: boolean;
 }
@@ -123,7 +123,7 @@ export function verifyRequest(
   if (!parameters)
     return { refusal: "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries" };
 
-  // Also reject an expiry that is further away than the longest run and the clock skew can explain.
+  // Also reject an expiry that is further in the future than the maximum timeout and clock skew allow.
   const validFor = parameters.expires + CLOCK_SKEW - now;
   if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
     return {

@@ -25,7 +25,7 @@ var errRedirectRejected = errors.New("the HTTP client discarded a redirect witho
 type watchedBody struct {
 	io.ReadCloser
 	redirect    bool              // the response has a 3xx status
-	undelivered func(cause error) // reports the error, which prevents the commit if the call wrote
+	undelivered func(cause error) // reports the error, which prevents the commit if the call wrote any data
 	closed      atomic.Bool       // read errors after Close are the application's own doing
 }
 
@@ -56,7 +56,7 @@ func (b *watchedBody) Read(p []byte) (int, error) {
 //
 // A transport never learns the result of CheckRedirect. It can only observe that http.Client itself closes the body of
 // a redirect, which happens both before following the redirect and before returning an error. Close therefore assumes
-// an error. If the client does follow the redirect, that request clears the error again.
+// an error. If the client does follow the redirect, the resulting request clears the error.
 func (b *watchedBody) Close() error {
 	if first := !b.closed.Swap(true); first && b.redirect && insideClientDo() {
 		b.undelivered(errRedirectRejected)

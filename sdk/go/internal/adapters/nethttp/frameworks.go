@@ -12,9 +12,9 @@ import (
 )
 
 // The middleware normally decides from the HTTP status whether a handler's work may commit. That is not enough with gin
-// and Echo, which keep a successful status when a handler fails after writing it. Their adapters therefore report
-// failures through WatchHandler. This file also detects a missing adapter, so that the middleware can refuse to commit
-// work that may have failed.
+// and Echo, where a handler can write a success status and then fail without changing that status. Their adapters
+// therefore report failures through WatchHandler. This file also detects a missing adapter, so that the middleware can
+// refuse to commit work that may have failed.
 
 // WatchHandler lets a framework adapter report a handler's failure. See concordat.WatchHandler.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {

@@ -26,7 +26,8 @@ func Middleware(s *request.Service, next http.Handler) http.Handler {
 			writeAnswer(w, req, request.Refusal(errFiber))
 		default:
 			// Buffer the response, because its header must carry receipts that exist only after the handler returns.
-			// The context carries outcome, through which the gin and Echo adapters report a handler's failure.
+			// The gin and Echo adapters report a handler's failure through buffered.outcome, which they find in the
+			// context.
 			buffered := &bufferedResponse{ResponseWriter: w, incoming: incoming, ctx: ctx, client: req.Context(), before: w.Header().Clone()}
 			defer buffered.close()
 			buffered.inner = forHandler(context.WithValue(ctx, handlerOutcomeKey{}, &buffered.outcome), req)

@@ -15,9 +15,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A service returns its receipts in a response header, but they exist only once the handler has finished and its work
-// is prepared. The middleware therefore gives the handler a ResponseWriter that buffers the response. If the prepare
-// fails, the middleware can still replace a successful response with an error.
+// A service returns its receipts in a response header, but the receipts exist only once the handler has finished and
+// its work is prepared. The middleware therefore gives the handler a ResponseWriter that buffers the response. If the
+// prepare fails, the middleware can still replace a successful response with an error.
 
 // maxBuffered is the maximum number of response bytes that the middleware buffers.
 const maxBuffered = 1 << 20
@@ -52,7 +52,7 @@ type bufferedResponse struct {
 }
 
 // WriteHeader normally just records the status and headers. Outer middleware can keep using this writer after our
-// middleware has returned, however, and its status is then sent immediately.
+// middleware has returned, however, and a status written at that point is sent immediately.
 func (b *bufferedResponse) WriteHeader(status int) {
 	switch {
 	case b.status != 0: // only the first status counts
@@ -69,8 +69,9 @@ func (b *bufferedResponse) WriteHeader(status int) {
 		b.status = status
 		b.header = b.Header().Clone()
 
-		// Before trusting a successful status, check that gin or Echo is not running without its adapter. Skip the
-		// check for these redirects, which routers send before any middleware has run, including the adapter.
+		// Before trusting a successful status, check for gin or Echo running without its adapter, which could hide a
+		// handler's failure. Statuses 301, 307 and 308 are exempt, because routers send them before the adapter or any
+		// other middleware has run.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 		b.adapterMissing = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
@@ -130,15 +131,15 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 
 	switch {
 	case b.outcome.failed.Load():
-		// The handler failed, so roll back. If it had already written a successful status, the caller could not tell,
-		// so Withdraw fails the whole run unless there was nothing to commit.
+		// The handler failed, so roll back. If it had already written a successful status, the caller would assume that
+		// the work will commit, so Withdraw fails the whole run unless there was nothing to commit.
 		if answer := b.incoming.Finish(http.StatusInternalServerError); status >= http.StatusBadRequest {
 			return answer
 		}
 		return b.incoming.Withdraw(status)
 
 	case b.adapterMissing:
-		// This fails only if the request has ended, in which case it cannot commit anyway.
+		// SetRollbackOnly fails only if the request has ended, in which case it cannot commit anyway.
 		_ = request.From(b.ctx).SetRollbackOnly("the framework could hide a failure", errHiddenFailures)
 		answer := b.incoming.Finish(http.StatusInternalServerError)
 		answer.Err = errHiddenFailures
@@ -169,7 +170,7 @@ func (b *bufferedResponse) finishImplicitly() {
 	b.state = implicit
 }
 
-// insideEcho recognizes Echo's Response by its hook methods. This only affects which error the caller receives.
+// insideEcho recognizes Echo's Response by its hook methods. The result affects only which error the caller receives.
 func insideEcho(w http.ResponseWriter) bool {
 	switch w := w.(type) {
 	case interface {
@@ -191,8 +192,8 @@ func (b *bufferedResponse) send(answer request.Answer) {
 		b.cancelLog()
 	}
 
-	// net/http ignores header changes after WriteHeader, except for trailers. To behave the same way, set the present
-	// headers aside, and send those that were saved when the handler set its status.
+	// net/http ignores header changes after WriteHeader, except for trailers. To behave the same way, set the current
+	// headers aside, and send the copy that was saved when the handler set its status.
 	header := b.Header()
 	later := maps.Clone(header)
 	clear(header)

@@ -15,9 +15,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file is the client side of the net/http adapter. Package request signs each call and checks the receipts in the
-// response, while the code here does the sending. One call may be sent several times, for example until it reaches the
-// replica that holds the run's open branch. Each transmission is called a try.
+// This file is the client side of the net/http adapter. It only sends requests; the request package signs each call and
+// checks the receipts in the response. One call may be sent several times, for example until it reaches the replica
+// that holds the run's open branch. Each transmission is called a try.
 
 // Transport propagates the run in a request's context to services. See concordat.Transport.
 func Transport(base http.RoundTripper) http.RoundTripper {
@@ -62,7 +62,8 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 
-	// The receipts are accepted, but the application may still see the call fail while it reads the body.
+	// The receipts have been accepted, so the service's work will commit with the run. Watch for errors in reading the
+	// body, which would make the application believe that the call had failed.
 	if c.err == nil && request.InTransaction(req.Context()) {
 		watchBody(req.Context(), call, c.resp)
 	}
@@ -147,8 +148,8 @@ func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 	return c.getBody()
 }
 
-// holdEnder returns a function that sends OPTIONS to the URL of first. If that call begins a hold, the library later
-// uses the function to ask the service to prepare or roll back.
+// holdEnder returns a function that sends OPTIONS to the given request's URL. If that request begins a hold, the
+// library later uses the function to ask the service to prepare or roll back.
 func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, wire.Try) wire.Reply {
 	if first.URL == nil { // the base transport will reject the request
 		return nil
@@ -170,7 +171,7 @@ func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context
 	}
 }
 
-// reply describes the result of a try for package request.
+// reply converts the result of a try to a wire.Reply.
 func reply(req *http.Request, resp *http.Response, err error) wire.Reply {
 	if err != nil {
 		var opErr *net.OpError

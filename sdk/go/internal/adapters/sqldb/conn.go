@@ -20,8 +20,8 @@ import (
 type conn struct {
 	*connector
 
-	// loans counts how often database/sql has returned this conn to its pool, so it identifies the current checkout. A
-	// prepared statement uses it to tell whether it was prepared during this checkout or an earlier one.
+	// loans counts how many times database/sql has returned this conn to its pool, so it identifies the current
+	// checkout. A prepared statement uses it to tell whether it was prepared during this checkout or an earlier one.
 	loans int
 
 	// The state of the current checkout for work outside a run.
@@ -47,8 +47,8 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	case c.tx != nil && c.txOutside:
 		return nil, nil
 	case c.tx != nil:
-		// The transaction began outside a run. A run's statement would commit on its own here, so RefuseRun returns an
-		// error if ctx belongs to one.
+		// The transaction began outside a run. If ctx belongs to a run, the statement would commit independently of
+		// that run, so RefuseRun returns an error.
 		return nil, request.RefuseRun(ctx)
 	}
 
@@ -66,8 +66,9 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		return c.request, nil
 	}
 
-	// Once a statement was marked as outside work, accept later statements with any context. Rejecting a deferred reset
-	// would return the connection to the pool with its tenant or lock still set.
+	// Once a statement has been marked as outside work, accept later statements with unmarked contexts. One of them may
+	// be a deferred session reset, and rejecting it would return the connection to the pool with its tenant or lock
+	// still set.
 	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
 	case request.From(ctx) != nil: // a run's context is always checked below
@@ -133,7 +134,7 @@ func (c *conn) giveBack(discard bool) {
 }
 
 // IsValid is called whenever database/sql puts the conn back in its pool, so it serves as the signal that the checkout
-// has ended. Now and then, it also checks whether pool limits were set on the wrapper by mistake.
+// has ended. It also checks periodically whether pool limits were set on the wrapper by mistake.
 func (c *conn) IsValid() bool {
 	c.putBack(false)
 	if c.loans%checkInterval == 1 {
@@ -315,8 +316,9 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 			on := statement.Conn.(*session)
 			var prepared *sql.Stmt
 
-			// Really prepare the statement only if the application prepared it during this checkout and a transaction
-			// is open. It is then likely to be executed repeatedly, and lib/pq's COPY works only this way.
+			// Prepare the statement on the real connection only if the application prepared it during this checkout and
+			// a transaction is open. It is then likely to be executed repeatedly, and lib/pq's COPY requires a prepared
+			// statement.
 			if s != nil && c.savepoint != nil && s.loan == c.loans {
 				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
 					return err

@@ -20,8 +20,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Wrap returns a pool whose statements take part in the run of their context. configure sets the options.
-// It panics for an invalid option or an unsupported driver.
+// Wrap returns a pool whose statements take part in the run that their context carries. It calls configure to set the
+// options, and panics if an option is invalid or the driver is unsupported.
 func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	request.HasWrapped.Store(true) // tells the setup check that this process uses the library for its databases
 
@@ -44,7 +44,7 @@ func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	return c.wrapped
 }
 
-// Raw calls f with the connection of the real driver. Inside a run, that is the branch's connection. Outside a run, it
+// Raw calls f with the underlying driver connection. Inside a run, that is the branch's connection. Outside a run, it
 // is a connection borrowed from the application's pool.
 func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 	return c.Raw(func(driverConn any) error {
@@ -172,7 +172,7 @@ func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool
 	}, nil
 }
 
-// Physical returns the driver's connection for use as a map key, or nil if its type cannot be one.
+// Physical returns the driver's connection for use as a map key, or nil if it is not comparable.
 func (s *session) Physical() (physical any) {
 	_ = s.Raw(func(conn any) error {
 		if reflect.ValueOf(conn).Comparable() {

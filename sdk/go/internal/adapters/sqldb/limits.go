@@ -10,8 +10,8 @@ const (
 	// pools.
 	checkInterval = 64
 
-	// manyClosed is how many connections the pool must have closed for exceeding its idle limit before we warn. A few
-	// load spikes can explain a smaller number.
+	// manyClosed is the warning threshold for the number of connections closed because of the pool's idle limit. A
+	// smaller number could be due to a few load spikes.
 	manyClosed = 100
 )
 
@@ -29,7 +29,7 @@ func (c *connector) checkLimits() {
 }
 
 // signOfMisplacedLimits describes the evidence that limits were set on the wrapper, or returns "" if there is none.
-// wrapped contains the statistics of the wrapper, and own those of the application's pool.
+// The arguments are the statistics for the wrapper (wrapped) and for the application's pool (own).
 func signOfMisplacedLimits(wrapped, own sql.DBStats) string {
 	// Stats does not report SetMaxIdleConns. If that was called on the wrapper, however, the real pool still has its
 	// small default, and keeps closing connections. Ignore a pool with no idle connections at all: pgx's OpenDBFromPool

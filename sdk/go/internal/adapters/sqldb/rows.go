@@ -14,7 +14,7 @@ import (
 // rows implements driver.Rows for a wrapped pool.
 //
 // Inside a run, all statements of a request share one connection, which can stream only one result at a time. Code
-// written for a pool may still send a statement while it iterates over rows. rows therefore streams until another
+// written for a pool may still send a statement while it iterates over rows. This type therefore streams until another
 // statement needs the connection, and then buffers the remaining rows in memory.
 type rows struct {
 	mu        sync.Mutex
@@ -77,8 +77,9 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 
 // finish closes the real rows, which frees the connection, and records the query's result.
 //
-// seen says whether err is being returned to the application. A query can fail in rows that the application never
-// reads. The application then believes that the query succeeded, so an unseen error prevents the commit.
+// seen says whether err is being returned to the application. A query can fail while producing rows that the
+// application never reads. The application then believes that the query succeeded, so an unseen error prevents the
+// commit.
 func (r *rows) finish(err error, seen bool) {
 	if closeErr := r.live.Close(); err == nil {
 		// If a cancelled context already closed the rows, Close returns nil, so check Err too.

@@ -36,12 +36,12 @@ func (s *sharedStmt) get(ctx context.Context, db *sql.DB, text string) (*sql.Stm
 }
 
 // stmt is a prepared statement on a conn, the wrapper's stand-in for a connection. Each execution is routed according
-// to its own context. It uses shared if any of the pool's connections will do, and bound if it must run on a particular
-// connection or transaction.
+// to its own context. It uses the statement in the shared field if any of the pool's connections will do, and the one
+// in the bound field if it must run on a particular connection or transaction.
 type stmt struct {
 	conn   *conn
 	text   string
-	loan   int // the checkout of conn during which it was prepared; see conn.loans
+	loan   int // identifies the checkout of conn during which the statement was prepared; see conn.loans
 	shared *sharedStmt
 
 	// The statement as prepared on a real connection, and the session and target that it is bound to.
@@ -123,8 +123,9 @@ func (s *stmt) Close() (err error) {
 	if s.inRun == nil {
 		err = s.unbind()
 	} else if s.loan == c.loans {
-		// The statement is on a branch's connection, so wait until that is idle. If the request has ended, or the conn
-		// has been returned to the pool since, the branch closes the statement when it releases the connection.
+		// The statement is on a branch's connection, so wait until the connection is idle. If the request has ended, or
+		// the conn has since been returned to the pool, the branch closes the statement when it releases the
+		// connection.
 		_ = s.inRun.WhenIdle(func() error { err = s.unbind(); return nil })
 	}
 

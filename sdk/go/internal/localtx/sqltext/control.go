@@ -17,8 +17,8 @@ type Control struct {
 	Mode          Mode
 }
 
-// ParseControl parses a plain BEGIN, COMMIT or ROLLBACK. It runs before the database is known, so it uses PostgreSQL's
-// lexical rules. Any variant that it misses is later flagged as Traits.Control and rejected.
+// ParseControl parses a plain BEGIN, COMMIT or ROLLBACK. It runs before the type of database is known, so it uses
+// PostgreSQL's lexical rules. Any variant that it misses is later flagged as Traits.Control and rejected.
 func ParseControl(text string) (c Control, ok bool) {
 	// Check the first token before tokenizing the rest, because most statements are something else.
 	s := scanner{rest: text}

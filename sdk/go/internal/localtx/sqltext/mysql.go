@@ -12,7 +12,7 @@ func (mysql) next(s *scanner) token {
 	case s.skip("#"), strings.HasPrefix(s.rest, "--") && (len(s.rest) == 2 || s.rest[2] <= ' '):
 		_, s.rest, _ = strings.Cut(s.rest, "\n")
 	case s.skip("/*!"), s.skip("/*M!"): // the server executes the contents of these comments, so scan them as SQL
-		s.takeWhile(isDigit) // the server's minimum version
+		s.takeWhile(isDigit) // the minimum server version
 		s.inExecutable = true
 	case s.inExecutable && s.skip("*/"):
 		s.inExecutable = false

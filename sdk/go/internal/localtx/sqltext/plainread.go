@@ -20,7 +20,7 @@ var harmlessWords = strings.Fields(`
 	values varchar varying when where with zone`)
 
 // isPlainRead reports whether a statement is a query that calls only harmless built-in functions. Analyze additionally
-// requires that it has no other effects.
+// requires that the statement have none of the side effects listed in hasEffect.
 func (postgres) isPlainRead(ts tokens) bool {
 	for ts.at(0).is("(") {
 		ts = ts[1:]

@@ -28,7 +28,8 @@ func (postgres) next(s *scanner) token {
 func (g postgres) command(a *analysis, ts tokens) {
 	switch verb, second := ts.at(0), ts.at(1); {
 	case verb.is("end", "abort"), verb.is("close", "reset", "discard") && second.is("all"):
-		// END and ABORT mean COMMIT and ROLLBACK. The other three would clear session state that protects the branch.
+		// END and ABORT mean COMMIT and ROLLBACK. CLOSE ALL, RESET ALL and DISCARD ALL would clear session state that
+		// protects the branch.
 		a.Control = true
 	case verb.is("notify", "listen", "unlisten"):
 		a.Notify = true

@@ -8,8 +8,8 @@ import (
 )
 
 // This file finds the settings that a statement changes with SET, RESET or set_config, and whether each change applies
-// to the transaction or to the session. The library needs their names to restore them, so that a role or tenant does
-// not leak into other work on the same connection.
+// to the transaction or to the session. The library needs this information to restore the settings, so that a role or
+// tenant does not leak into other work on the same connection.
 
 // set analyzes the tokens that follow PostgreSQL's SET or RESET.
 func (a *analysis) set(ts tokens) {
@@ -96,7 +96,7 @@ func (a *analysis) setting(name string, local bool) {
 	}
 }
 
-// validSetting reports whether the name of a setting is safe in a SQL literal.
+// validSetting reports whether a setting's name is safe to embed in an SQL literal.
 func validSetting(name string) bool {
 	return name != "" && strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789_.$") == ""
 }

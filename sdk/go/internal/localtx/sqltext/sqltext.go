@@ -72,7 +72,8 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 	}
 
 	// The library can save a setting's value before or after a batch, but not in the middle. If one batch runs SET and
-	// then SET LOCAL on the same setting, the value to restore after the transaction is never visible.
+	// then SET LOCAL on the same setting, the value to restore after the transaction exists only between those two
+	// statements, so it cannot be saved.
 	for _, name := range a.LocalSettings {
 		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}

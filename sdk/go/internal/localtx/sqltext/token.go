@@ -12,7 +12,7 @@ const (
 	word                   // a keyword, name or number, in lower case
 	quotedName             // a quoted identifier, without the quotes
 	literal                // a string literal, without the quotes
-	parameter              // the number of a parameter such as $1
+	parameter              // a parameter such as $1, without the dollar sign
 	symbol                 // one character
 )
 
@@ -64,7 +64,7 @@ func (ts *tokens) cut(keywords ...string) bool {
 	return true
 }
 
-// tokenize splits text by the lexical rules of its database, and drops spaces and comments.
+// tokenize splits text according to the lexical rules in g, and drops spaces and comments.
 func tokenize(text string, g grammar) tokens {
 	s := scanner{rest: text}
 	result := make(tokens, 0, 32)

@@ -24,7 +24,8 @@ T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
 Callback = Callable[[], object]
 
-# The longest backoff, in seconds. A request may therefore be abandoned up to this long before its deadline.
+# The longest backoff, in seconds. Backoff gives up rather than sleep past a deadline, so a request may be abandoned up
+# to MAX_PAUSE seconds early.
 MAX_PAUSE = 0.5
 
 # Cleanup functions to call after application callbacks have run on one of the library's threads.

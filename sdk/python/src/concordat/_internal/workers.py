@@ -37,7 +37,8 @@ def offer(function: Callable[[], None]) -> bool:
 def _sockets_are_bound_to_thread() -> bool:
     """Return whether gevent has patched sockets but not threads.
 
-    A gevent socket is bound to one native thread, so workers can use it only if they are greenlets.
+    A gevent socket is bound to one native thread, so workers can use it only if gevent has turned threads into
+    greenlets.
     """
     monkey = sys.modules.get("gevent.monkey")
     return bool(monkey and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"))

@@ -1,6 +1,6 @@
 // Support for ORMs such as Knex and Sequelize, which manage connections in a pool of their own. There is no `pg` or
-// `mysql2` pool to wrap, so the ORM's adapter describes its pool with the interface below, and asks the library before
-// each checkout.
+// `mysql2` pool to wrap, so the ORM's adapter describes its pool with the interface below, and lets the library
+// intercept each checkout.
 
 import type { EventEmitter } from "node:events";
 import { instrumentMysql2, mysql2Driver } from "./mysql2.js";
@@ -25,7 +25,7 @@ export interface CustomPool<Connection> {
 
 /**
  * Lets an ORM's own pool participate in transactions. Make the ORM try the returned object first whenever it acquires
- * or releases a connection, and fall back to its pool.
+ * or releases a connection, and fall back to its own pool if that object does not handle the operation.
  *
  * @experimental The adapter API is unstable, and may change in a minor release.
  */

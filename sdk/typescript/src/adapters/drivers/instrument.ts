@@ -39,8 +39,8 @@ export function refuseEscapes(
   const original = Reflect.get(prototype, method);
 
   Reflect.set(prototype, method, function (this: object, ...args: unknown[]) {
-    // `pooled` is set if the connection came from a wrapped pool. pool.ts uses the count to detect event listeners that
-    // send statements.
+    // `pooled` is set if the connection came from a wrapped pool. pool.ts uses its statement count to detect event
+    // listeners that send statements.
     const pooled = pooledConnections.get(this);
     if (pooled) pooled.statements++;
 

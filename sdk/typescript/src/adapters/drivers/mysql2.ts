@@ -31,7 +31,7 @@ interface ConnectionClass {
 
 const isCommand = (query: unknown): query is Command => typeof query === "object" && "_queryOptions" in Object(query);
 
-/** Converts any form of the arguments of `query` or `execute` to a Command. */
+/** Builds a Command from the arguments to `query` or `execute`, whichever overload was called. */
 function commandOf(Connection: ConnectionClass, [sql, values, callback]: unknown[], config: unknown = {}): Command {
   return isCommand(sql) ? sql : Connection.createQuery(sql, values, callback, config);
 }
@@ -135,7 +135,7 @@ export function instrumentMysql2(module: object): void {
   const { Connection, Pool } = module as { Connection?: ConnectionClass; Pool?: { prototype: object } };
   if (!Connection?.createQuery || !Pool) throw unsupportedVersion("mysql2");
 
-  // This base class is the only one shared by pooled connections and those from mysql2/promise.
+  // This base class is the only one shared by pooled connections and mysql2/promise connections.
   const base = Object.getPrototypeOf(Connection.prototype);
   if (!base.query || !isCommand(commandOf(Connection, ["SELECT 1"]))) throw unsupportedVersion("mysql2");
   if (!markWrapped(base)) return;

@@ -47,7 +47,7 @@ export interface JoinedPool<Connection> {
   /**
    * Await this before closing the pool. It rolls back any transactions that are being held open between calls on the
    * pool's connections. It also waits for pending `afterCommit` and `afterRollback` callbacks, because the library
-   * needs the pool to look up their outcome. Returns undefined if there is nothing to wait for.
+   * needs the pool to look up each transaction's outcome. Returns undefined if there is nothing to wait for.
    */
   drain(): Promise<void> | undefined;
 }
@@ -86,7 +86,7 @@ export function join<Connection extends EventEmitter>(
     if (!branch.connection) throw branch.lost;
 
     // Suppose an `acquire` listener sets the tenant on each connection. The real pool sees only the branch's first
-    // checkout, so the listener would not run for a second one, which would silently get the first one's tenant.
+    // checkout. A second checkout would skip the listener and silently inherit the previous tenant.
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw request.failures.fail(
         "rollback-only",

@@ -1,11 +1,12 @@
 import { inspect, types } from "node:util";
 
 /**
- * A snapshot of a statement's parameters. Drivers read parameters during the call, so an application may modify them
- * right afterwards. In a branch, however, the statement is sent later.
+ * A snapshot of a statement's parameters. A driver normally reads the parameters as soon as it is called, so the
+ * application is free to modify them afterwards. In a branch, however, the statement is queued and reaches the driver
+ * later.
  *
  * Arrays, plain objects, dates and buffers are therefore copied. Class instances may have private state and cannot be
- * copied reliably, so they are fingerprinted instead, which detects later changes.
+ * copied reliably, so a fingerprint is recorded instead to detect later changes.
  */
 export class Values<T> {
   readonly copy: T;
@@ -15,7 +16,7 @@ export class Values<T> {
     this.copy = this.#copyOf(values) as T;
   }
 
-  /** Whether the application has since modified a parameter that could not be copied. */
+  /** Whether the application has modified an uncopied parameter since the snapshot was taken. */
   get changed(): boolean {
     return [...this.#fingerprints].some(([value, before]) => fingerprint(value) !== before);
   }

@@ -71,8 +71,8 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
 
   /**
    * Returns a replacement for one of the response's methods. Until the request has been prepared, it records each call
-   * for replay, and lets `buffering` imitate the method's immediate effects. Afterwards it calls `original`, or
-   * discards the output if the response was replaced.
+   * for replay, and calls the `buffering` callback to simulate the method's immediate effects. Afterwards it calls
+   * `original`, or discards the output if the response was replaced.
    */
   const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {
     const pass = (args: unknown[]) => {

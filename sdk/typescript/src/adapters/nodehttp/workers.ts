@@ -56,7 +56,7 @@ function warn(cause: unknown): void {
   process.emitWarning(message, "ConcordatWarning");
 }
 
-/** Returns a holder's socket path. It depends on the listening address, to separate services that share a name. */
+/** Returns a holder's socket path. Hashing the listening address keeps services with the same name apart. */
 function socketPath(req: IncomingMessage, holder: string): string | undefined {
   const address = cluster.isWorker && !relayed.has(req) && serverOf(req)?.address();
   if (!address) return undefined;
@@ -67,7 +67,7 @@ function socketPath(req: IncomingMessage, holder: string): string | undefined {
   return directory && join(directory, hash.digest("hex").slice(0, 20));
 }
 
-/** Opens a Unix socket through which other workers can reach this holder, in the server that received `req`. */
+/** Listens on a Unix socket for calls from other workers, and passes them to the server that received `req`. */
 export function listenForWorkers(req: IncomingMessage, holder: string): void {
   const path = socketPath(req, holder);
   const server = serverOf(req);

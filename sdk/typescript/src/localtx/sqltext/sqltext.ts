@@ -61,7 +61,10 @@ export class Statement {
   readonly isQuery: boolean;
   /** Whether the text is a single SELECT that acquires locks, such as SELECT FOR UPDATE. */
   readonly isLockingRead: boolean;
-  /** Whether this is a simple PostgreSQL query, which may share a savepoint. It can still write through a view. */
+  /**
+   * Whether this is a simple PostgreSQL query that may share a savepoint with adjacent queries. Even such a query can
+   * write, if it reads a view that calls a function.
+   */
   readonly isPlainRead: boolean;
   /** The PostgreSQL settings that the statement changes until the end of the transaction. */
   readonly localSettings: string[] = [];
@@ -95,7 +98,7 @@ export class Statement {
     }
 
     // To keep an advisory lock until the global commit, the library acquires it a second time before the application
-    // unlocks it. If one string does both, there is no chance to do so.
+    // unlocks it. That is impossible if a single SQL string both locks and unlocks.
     if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
 
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";

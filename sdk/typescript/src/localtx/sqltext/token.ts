@@ -75,7 +75,7 @@ export function keyword(token: Token | undefined): string {
   return token?.kind === "word" || token?.kind === "symbol" ? token.text : "?";
 }
 
-/** Joins the keywords with single spaces, for matching against a pattern. */
+/** Joins each token's `keyword` with single spaces, for matching against a pattern. */
 export function outline(tokens: Token[]): string {
   return tokens.map(keyword).join(" ");
 }

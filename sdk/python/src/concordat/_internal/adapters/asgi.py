@@ -35,10 +35,10 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 class Middleware:
     """ASGI middleware that lets the configured routes join their callers' transactions. Other routes reject them.
 
-    In a transaction, the response is buffered until the application returns, so the cleanup code of dependencies is
-    part of the transaction too. A response that exceeds 1 MiB or has the type text/event-stream is sent earlier, and
-    any database statement after that point fails. Starlette's background tasks are deferred until the global commit,
-    and lifespan shutdown waits for them.
+    In a transaction, the response is buffered until the application returns, so the cleanup code of FastAPI
+    dependencies is part of the transaction too. A response that exceeds 1 MiB or has the type text/event-stream is sent
+    earlier, and any database statement after that point fails. Starlette's background tasks are deferred until the
+    global commit, and lifespan shutdown waits for them.
 
     A configuration error fails lifespan startup, or every request if the server does not use the lifespan protocol. If
     no event loop is running, an invalid option raises ValueError or TypeError immediately.
@@ -132,7 +132,7 @@ class Middleware:
         return self._service.abegin(scope["method"], path, self._arrival(scope, receive) if has_header else None)
 
     def _arrival(self, scope: Message, receive: Receive) -> Arrival:
-        """Describe the request, including the facts about this server that holds depend on."""
+        """Describe the request, adding the server details needed to decide whether it can use a hold."""
         loop = asyncio.get_running_loop()
         arrival = Arrival.from_asgi(scope, lambda: _read_body(receive), scope.get("app", self), loop)
         arrival.service_name, arrival.obstacle = self._default_name, self._obstacle(scope)
@@ -203,12 +203,12 @@ class _Exchange:
             if self._started:
                 raise  # the server aborts the connection, which tells the caller that the response is incomplete
 
-            # Keep a buffered error response, such as the framework's 500 page. A buffered success is no longer true, so
-            # it is replaced.
+            # Keep a buffered error response, such as the framework's 500 page. A buffered success response would be
+            # misleading after an exception, so it is replaced.
             status = self._buffered[0]["status"] if self._buffered else 0
             # If the library has already failed the run, for example after a deadlock, the exception is only a symptom.
-            # The caller gets the real reason, so the server need not log it. That includes the CancelledError with
-            # which the library interrupts a statement.
+            # The caller gets the real reason, so the server need not log the exception. The same applies to the
+            # CancelledError that the library uses to interrupt a statement.
             handled = self._request.failed and isinstance(error, Exception | asyncio.CancelledError)
             await self._start(status if status >= 400 else None, () if handled else self._closing)
             await self._flush()

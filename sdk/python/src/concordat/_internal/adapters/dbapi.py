@@ -2,8 +2,8 @@
 
 All of a request's work in one database runs in one real transaction, the branch, which must stay open until it is
 prepared. The proxies therefore turn the application's own (*local*) transactions into savepoints. They inspect every
-statement, and reject SQL that would end the branch or prevent its prepare. Several proxies may share the real
-connection, so each statement first waits for the Scheduler.
+statement, and reject SQL that would end the branch or prevent it from being prepared. Several proxies may share the
+real connection, so each statement waits until the Scheduler lets it run.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ class Connection:
     def lend(self, statement: Statement = _UNSEEN) -> None:
         """Get ready for a driver operation that bypasses this proxy.
 
-        The branch and its savepoint are normally begun by the first statement. This method goes through those steps for
-        an imaginary ``statement``, because the operation would otherwise run outside the branch and commit immediately.
+        The branch and its savepoint are normally begun by the first statement. Without them, the operation would run
+        outside the branch and commit immediately, so this method begins them as if ``statement`` were about to run.
         """
         # With asyncpg, SQLAlchemy sends BEGIN only with its first statement. Until then, an application that uses the
         # driver directly expects autocommit, so the operation must not become part of a local transaction.
@@ -150,7 +150,7 @@ class Connection:
         return cursor
 
     def begin(self) -> LocalTransaction:
-        """Return the open local transaction, or a new one. It sends nothing before its first statement."""
+        """Return the open local transaction, or a new one. Nothing is sent until its first statement."""
         self._transaction = self._transaction or self._new_transaction(Scope(self.request.open_scopes))
         return self._transaction
 
@@ -193,7 +193,7 @@ class Connection:
         request = self.request
         request.state.check()
 
-        # The code belongs to another request or is inside ``outside()``, but its statement would join this run.
+        # Reject use from another request or from inside ``outside()``: the statement would wrongly join this run.
         if context.get() not in (request, None):
             raise Error("this session or connection takes part in a run: open another for other work", request.id)
         for trait, refusal in _REFUSALS.items():
@@ -316,8 +316,9 @@ class Cursor:
             return
 
         # In MariaDB and MySQL, a statement such as CALL can return several results, and the driver reads the remaining
-        # ones on close. The ORM would swallow an error among them, so the library must fail the run itself. Only
-        # blocking drivers take the lock, because SQLAlchemy may close an async cursor where waiting is impossible.
+        # ones on close. The ORM would swallow an error in one of those results, so the library must fail the run
+        # itself. Only blocking drivers take the lock, because SQLAlchemy may close an async cursor where waiting is
+        # impossible.
         with branch.lock if branch.database.blocks else nullcontext():
             try:
                 self._cursor.close()

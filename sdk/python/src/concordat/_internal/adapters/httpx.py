@@ -100,9 +100,10 @@ def _without_header(request: Any) -> Any:
 
 
 class _WatchedStream:
-    """Notifies the call if reading the response body fails. With ``client.stream``, that is after ``send`` returns.
+    """Notifies the call if reading the response body fails.
 
-    The application then believes that the call failed, so the service's writes must not commit.
+    With ``client.stream``, this can happen after ``send`` has returned. The application then believes that the call
+    failed, so the service's writes must not commit.
     """
 
     def __init__(self, stream: Any, call: OutgoingCall) -> None:
@@ -133,7 +134,7 @@ class _WatchedStream:
 
 @functools.cache
 def _watched_class(original: type) -> Any:
-    """Return a _WatchedStream subclass with the original's base classes, which httpx and httpx2 check for."""
+    """Return a _WatchedStream subclass with the original's base classes, to pass httpx's type checks."""
     bases = [base for base in original.__mro__ if base.__name__ in ("SyncByteStream", "AsyncByteStream")]
     return type(_WatchedStream.__name__, (_WatchedStream, *bases), {})
 
@@ -204,14 +205,15 @@ class _Transport:
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
         """Build a new request, because the application may reuse the original outside the run."""
-        # The request that ends a hold is an empty OPTIONS request. For any other, overwrite it with the original.
+        # Start with the empty OPTIONS request that ends a hold. For an application call, turn it into a copy of the
+        # original request.
         sent = type(request)("OPTIONS", request.url)
         if not transmission.ends_hold:
             vars(sent).clear()
             vars(sent).update(vars(request), headers=request.headers.copy())  # copy.copy would drop the body
         sent.headers.update(transmission.headers)
         # The request that ends a hold may be sent after a `with httpx.Client()` block has ended. The closed client's
-        # pool would leak the new connection.
+        # pool would leak the new connection, so disable keep-alive.
         if self._client.is_closed:
             sent.headers["Connection"] = "close"
 

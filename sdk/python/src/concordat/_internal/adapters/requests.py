@@ -38,8 +38,8 @@ def wrap(session: SessionT) -> SessionT:
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        # Remove any copied header. Outside a run, it would make the service prepare work that is never committed.
-        # Inside a run, the adapter adds a fresh one.
+        # Remove any transaction header copied from an incoming request. Outside a run, it would make the service
+        # prepare work that is never committed. Inside a run, the adapter adds a fresh one.
         request.headers.pop(TRANSACTION_HEADER, None)
 
         # requests follows a redirect by calling this method again, with allow_redirects=False. That nested request is
@@ -117,7 +117,8 @@ def _watch_body(raw: Any, call: OutgoingCall) -> None:
 def _is_connect_error(error: Exception) -> bool:
     """Return whether no connection was established, so that the request is safe to resend.
 
-    requests raises ConnectionError for broken connections too, so only urllib3's underlying error can tell.
+    requests raises ConnectionError for broken connections too, so only urllib3's underlying error distinguishes the two
+    cases.
     """
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return isinstance(reason, NewConnectionError | ConnectTimeoutError)

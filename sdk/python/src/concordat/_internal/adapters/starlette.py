@@ -1,4 +1,4 @@
-"""Detects handled exceptions and background tasks in Starlette and FastAPI, which ASGI middleware cannot see.
+"""Detects handled exceptions and background tasks in Starlette and FastAPI, because ASGI middleware cannot.
 
 If a handler raises, its partial writes must not commit, even if an exception handler responds with status 200.
 Background tasks expect the handler's writes to be committed, so they must wait for the global commit.

@@ -1,7 +1,7 @@
 """Middleware for WSGI applications, such as Flask.
 
 The middleware runs the application in its caller's transaction. It buffers the response until the database work has
-been prepared, because the proof (the receipts) travels in a response header. A caller may instead ask for a *hold*,
+been prepared, because the receipts for that work are sent in a response header. A caller may instead ask for a *hold*,
 which keeps the work open for further calls. Each hold reserves a server thread for those calls, so holds need the
 ``threads`` option.
 """
@@ -35,11 +35,11 @@ Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 
 class Middleware:
-    """WSGI middleware that lets the configured routes join their callers' transactions. Other routes reject them.
+    """WSGI middleware that lets the configured routes join their callers' transactions.
 
-    In a transaction, the response is buffered until it is complete. A response that exceeds 1 MiB or has the type
-    text/event-stream is sent earlier, and any database statement after that point fails. On a normal exit, the process
-    waits for pending ``after_commit`` callbacks and rolls back its holds.
+    Other routes reject transactional requests. In a transaction, the response is buffered until it is complete. A
+    response that exceeds 1 MiB or has the type text/event-stream is sent earlier, and any database statement after that
+    point fails. On a normal exit, the process waits for pending ``after_commit`` callbacks and rolls back its holds.
 
     WSGI has no startup event, and commands such as ``flask db upgrade`` load the application without a signing key. A
     missing key is therefore reported late: every request raises ValueError, whether or not it is in a transaction.
@@ -80,7 +80,8 @@ class Middleware:
         if request:
             return _Exchange(request).run(self.app, environ, start_response)
 
-        # An ordinary request counts as outside work, which is allowed even on a strict pool.
+        # Mark an ordinary request as outside work. A strict pool rejects statements that are neither in a transaction
+        # nor marked in this way.
         with outside():
             body = self.app(environ, start_response)
         return _Body(body, outside) if _is_computed(body, environ) else body
@@ -108,7 +109,7 @@ def _watch_flask() -> None:
 
     request_started.connect(note_rule, weak=False)
 
-    # Flask's signal fires only for unhandled exceptions, so patch the method instead.
+    # Flask's got_request_exception signal fires only for unhandled exceptions, so patch handle_user_exception instead.
     original = Flask.handle_user_exception
 
     @functools.wraps(original)

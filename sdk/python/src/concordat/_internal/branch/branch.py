@@ -64,7 +64,7 @@ class OnePhaseOutcome(enum.Enum):
 class Branch(ABC):
     """A database transaction that is connected, begun, prepared or rolled back, and finally closed.
 
-    ``lock`` guards the connection. Local transactions must hold it when they call the methods in their section below.
+    ``lock`` guards the connection. It must be held when calling the methods under "Methods for local transactions".
     The other public methods acquire it themselves.
 
     Some methods take ``ending_transactions``, a context manager that ends the request's local transactions and then
@@ -117,7 +117,8 @@ class Branch(ABC):
         self.is_writer = False  # a statement of this or an earlier call looked like a write
         # True if a statement has changed the session's state, for example with SET.
         self.changed_session = False
-        # True if the database lists settings to monitor, or a statement changed a setting that must be restored.
+        # True if an administrator has listed settings that stored functions change, or if a statement changed a setting
+        # that must be restored.
         self.tracks_settings = False
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
@@ -129,7 +130,7 @@ class Branch(ABC):
         # State of a held branch, which stays open across several calls.
         self.step = step
         self.held = False  # the branch has outlived the call that began it
-        self.unrestorable_session = ""  # if a call changed the session irreversibly, an explanation for the error
+        self.unrestorable_session = ""  # error text, set if a call has changed the session irreversibly
         self._steps: list[int] = []  # the steps that have an open savepoint on this connection
         self._in_call = False  # the current call has set its savepoint
         # The current call rolled back a transaction that had only locked rows, for example by closing an ORM session.
@@ -358,7 +359,8 @@ class Branch(ABC):
     def begin(self, isolation: Isolation | None, single_statement: bool = False, then: Sequence[str] = ()) -> None:
         """Begin the database transaction. If it is already open, check that its isolation level is strict enough.
 
-        When a transaction is begun, the statements in ``then`` follow it, in the same round trip if the driver allows.
+        If this begins a transaction, the statements in ``then`` are sent next, in the same round trip if the driver
+        allows.
         """
         isolation = strictest(isolation, self.state.isolation)
         if self.is_open:
@@ -592,7 +594,7 @@ class Branch(ABC):
             raise
 
     def _batch(self, *statements: str) -> list[tuple[Any, ...]]:
-        """Send statements in order. Return the last statement's rows, except that asyncio drivers may not."""
+        """Send statements in order. Return the last statement's rows, which asyncio drivers may omit."""
         if len(statements) > 1 and self.lease.takes_batches:
             with self._sending():
                 return self.lease.send_batch("; ".join(statements))
@@ -621,7 +623,7 @@ class Branch(ABC):
     def _lost(self) -> Error:
         """Fail the run because the connection is broken, and return the exception to raise.
 
-        In a hold, this is a conflict, so that a retry can redo the earlier calls.
+        In a hold, the failure is reported as a conflict, so that a retry can redo the earlier calls.
         """
         message = f"the branch was lost with its connection or its transaction: {self._broken!r}"
         if self.step is not None or self.held:
@@ -644,7 +646,8 @@ class Branch(ABC):
         if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
             return
 
-        # If the level prevents lost updates in this database, the routine returns its participant names, joined by "+".
+        # If the level prevents lost updates in this database, the routine returns the database's participant names,
+        # joined by "+".
         argument = f"'{level.lower()}'" if level else "NULL"
         try:
             with self.breaking_on_error():

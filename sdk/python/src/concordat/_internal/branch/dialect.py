@@ -1,6 +1,7 @@
 """Describes how the supported databases differ, so that other code can test for a behavior instead of a product.
 
-The SQL that begins and prepares a branch lives in the subclasses of Branch instead, because test mode replaces it.
+The SQL that begins and prepares a branch is in the subclasses of Branch, because test mode uses different SQL for the
+same database.
 """
 
 from __future__ import annotations

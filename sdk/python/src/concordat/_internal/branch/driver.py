@@ -52,7 +52,7 @@ class Lease:
 
     @property
     def takes_batches(self) -> bool:
-        """Whether the driver supports ``send_batch``. psycopg does not if it is set to prepare every statement."""
+        """Whether the driver supports ``send_batch``. False if psycopg is set to prepare every statement."""
         is_psycopg = "psycopg" in type(self.driver).__module__
         return self._is_asyncpg or (is_psycopg and getattr(self.driver, "prepare_threshold", None) != 0)
 

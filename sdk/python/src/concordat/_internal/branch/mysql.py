@@ -1,9 +1,9 @@
 """The dialect and the XA-based branch for MariaDB and MySQL.
 
 A branch runs between XA START and XA PREPARE. Concordat's stored procedures name it, and write the marker row that
-later proves its commit. A branch that only read normally need not be prepared, but even a SELECT can write through a
-stored function. To find out, this module compares the session's *write counters*, such as Handler_write, before and
-after the work.
+later proves that it committed. A read-only branch normally need not be prepared, but even a SELECT can write through a
+stored function. To detect such writes, this module compares the session's *write counters*, such as Handler_write,
+before and after the work.
 
 Every query here sets its own row limit, which overrides the session's sql_select_limit.
 
@@ -48,7 +48,7 @@ class _MySQL(Dialect):
     destination = "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER() LIMIT 1"
 
     def session_level(self, lease: Lease, query: Query) -> Isolation | None:
-        # SHOW VARIABLES would fill a temporary table, which MySQL's write counters may include.
+        # SHOW VARIABLES would fill a temporary table, which could increment MySQL's write counters.
         return parse_level(query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1")[0][0])
 
     def prevents_lost_updates(self, level: Isolation | None, query: Query) -> bool:
@@ -88,7 +88,8 @@ class MySQLBranch(Branch):
                 "pool for each database, or merge the calls"
             )
 
-        # Take a baseline before the first read. After an obvious write, the branch must be prepared in any case.
+        # Record the write counters before the first read. They are not needed after an obvious write, because the
+        # branch must then be prepared anyway.
         may_only_read = not self._looked_like_write and "write" not in statement.traits
         if may_only_read and self._first_counters is None:
             self._first_counters = self.write_counters()
@@ -124,8 +125,8 @@ class MySQLBranch(Branch):
     def _end_branch(self) -> str:
         """The statement that resets the session.
 
-        It fails if a session lock is still held. The exception is a *borrowed* connection, which the application was
-        using before the transaction and which may hold older locks.
+        It fails if a session lock is still held. This check is skipped for a *borrowed* connection, which the
+        application was already using before the transaction, because its locks may date from that earlier use.
         """
         return self._call(f"end_branch({str(self.lease.borrowed).lower()})")
 
@@ -240,8 +241,8 @@ class MySQLBranch(Branch):
         return not self.changed_session
 
     def _stop_statement(self) -> None:
-        # The server would otherwise keep running the statement, and keep holding the branch's locks. The branch's
-        # session holds a named lock that matches the last part of its name, so IS_USED_LOCK returns the id to kill.
+        # Kill the session, or the server would keep running the statement and holding the branch's locks. The session
+        # holds a lock named after the last part of the branch's name, so IS_USED_LOCK returns its id.
         self.database.query(f"KILL IS_USED_LOCK('{self.name.split(':', 2)[2]}')")
 
     def _roll_back(self) -> None:
@@ -257,7 +258,7 @@ class MySQLBranch(Branch):
         self.query(self._call("end_branch(true)"))
 
     def _end_prepared(self, verb: str) -> None:
-        # Python drivers disable autocommit by default, in which case MariaDB rejects the statement with error 1400.
+        # MariaDB rejects the XA statement with error 1400 if autocommit is off, as it is by default in Python drivers.
         had_autocommit = self._has_autocommit()
         if not had_autocommit:
             self.query("SET autocommit = 1")

@@ -51,9 +51,9 @@ class Database:
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         # The participant name to use in failure reports: as configured, or else as last returned by the database.
         self.reported_participant = participant or ""
-        # Set once the database reports that an administrator has listed settings that stored functions may change, such
-        # as a tenant id. Every later branch then monitors those settings. This is an Event rather than a bool, so that
-        # copies of this object share it.
+        # An administrator can list the settings that stored functions may change, such as a tenant id. This flag is set
+        # once the database reports such a list, and every later branch then monitors those settings. This is an Event
+        # rather than a bool, so that copies of this object share it.
         self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:
@@ -81,7 +81,7 @@ class Database:
         return threading.RLock()
 
     def worker(self) -> object:
-        """Return the current thread or task. The library compares these values, so that none waits for itself."""
+        """Return the current thread or task. The library uses it to keep a worker from waiting for itself."""
         return threading.current_thread()
 
     def wait(self, future: futures.Future[None], seconds: float) -> None:

@@ -4,9 +4,9 @@ The branch calls stored routines in the ``concordat`` schema. begin_branch follo
 *receipt* that identifies the prepared transaction, and mark_branch writes the marker row that later proves its commit.
 
 Much of the remaining code deals with session-level advisory locks, which must last until the global commit even if the
-application unlocks them earlier. keep_locks acquires each lock a second time, and transfer_locks hands the locks to the
-prepared transaction. A *borrowed* connection, which the application was using before the transaction, may hold older
-locks. Those are *exempt*, and are left alone.
+application unlocks them earlier. keep_locks acquires each lock a second time, so that it survives the application's
+unlock. transfer_locks then hands the locks to the prepared transaction. A *borrowed* connection, which the application
+was using before the transaction, may hold older locks. Those are *exempt*, and are left alone.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ class PostgresBranch(Branch):
     _lost_locks = False  # an earlier call released row locks that the caller believes are still held
 
     _uses_session_locks = False  # a statement's text acquires or releases a session lock
-    # True once transfer_locks has been sent with the prepare or commit, which may have ended the transaction.
+    # True once transfer_locks has been sent along with the prepare or commit. From then on, the transaction may have
+    # ended even if an error was returned.
     _transferred_locks = False
     _kept_locks = ""  # the last result of the routine keep_locks
     _locks_changed = False  # a session lock may have been acquired or released since that result
@@ -186,7 +187,7 @@ class PostgresBranch(Branch):
         return self._savepoint_has_written(len(self._steps))
 
     def _savepoint_has_written(self, depth: int) -> bool:
-        """Ask whether anything has written inside the savepoint at ``depth``.
+        """Return whether any data was written inside the savepoint at ``depth``.
 
         Depth 0 is the whole branch. Each call in a hold adds a level, and the current local transaction adds one more.
         """
@@ -241,8 +242,9 @@ class PostgresBranch(Branch):
             if error_code(error) != LISTS_SETTINGS or self.tracks_settings:
                 raise
 
-            # begin_branch reported that this database has settings to monitor, whose values must be saved first. Begin
-            # again with that extra step. No application statement has run, so the error can stay hidden.
+            # begin_branch reported that an administrator has listed settings that stored functions may change. Their
+            # values must be saved first, so begin again with that extra step. No application statement has run yet, so
+            # the error need not be reported.
             self.database.lists_settings.set()
             self._abort()
             self._send_begin(isolation, then)
@@ -350,7 +352,7 @@ class PostgresBranch(Branch):
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
 
-        # name_branch returns NULL if the branch only read. It skips a slow look at pg_locks unless ``may_lock`` is
+        # name_branch returns NULL if the branch only read. It skips a slow pg_locks query unless ``may_lock`` is
         # true.
         even_if_only_read = str(self.is_prepared_even_if_only_read).lower()
         may_lock = str(self.is_writer or self._uses_session_locks).lower()
@@ -362,9 +364,9 @@ class PostgresBranch(Branch):
     def _roll_back(self) -> None:
         self._end_transaction()
 
-        # A branch that failed validation is already prepared, and blocks other serializable branches. Its run has
-        # failed, so it is safe to roll it back without waiting for the agent. An error here means that the prepare
-        # itself failed.
+        # The check in ``_validation`` runs after the prepare, so a branch that fails it is still prepared, and blocks
+        # other serializable branches. Its run has failed, so it is safe to roll it back without waiting for the agent.
+        # An error here means that the prepare itself failed.
         if self.receipt and self.state.header.serializable:
             with suppress(Exception):
                 self._end_prepared("ROLLBACK")
@@ -382,9 +384,9 @@ class PostgresBranch(Branch):
         else:
             release = "SELECT pg_catalog.pg_advisory_unlock_all()"
 
-        # A pooler such as PgBouncer may switch to another session as soon as the transaction ends. Either send both
-        # statements together, or keep a transaction open with AND CHAIN. The latter would fail if a failed prepare has
-        # already ended the transaction.
+        # A pooler such as PgBouncer may switch to another session as soon as the transaction ends, but the locks must
+        # be released in this one. Either send both statements together, or keep a transaction open with AND CHAIN. AND
+        # CHAIN cannot be used if a failed prepare has already ended the transaction.
         if self._transferred_locks or self.lease.takes_batches:
             self._batch("ROLLBACK", release)
         else:

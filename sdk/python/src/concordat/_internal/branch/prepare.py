@@ -22,8 +22,8 @@ def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -
     holds the branch's lock.
     """
     with _recording_failure(branch, "prepared"), ending_transactions:
-        # A service polls a "watched" branch to learn when to run its callbacks. That branch must be prepared even if it
-        # is empty, and the database must remember its outcome until the polling ends.
+        # A service with callbacks learns the outcome by polling one of its branches, the "watched" branch. That branch
+        # must be prepared even if it is empty, and the database must remember its outcome until the polling ends.
         if branch.connected and branch.watched and not branch.is_open:
             branch.begin(None)
         if branch.watched:

@@ -58,8 +58,8 @@ def is_disconnection(error: BaseException) -> bool:
 def can_follow_commit(error: BaseException) -> bool:
     """Return whether this error can be reported even though the transaction committed.
 
-    For example, PostgreSQL reports a cancellation that arrives during the commit if it then logs the statement's
-    duration.
+    For example, a cancel request may arrive while PostgreSQL is committing. The commit completes, but if the server
+    then logs the statement's duration, it notices the request and reports an error.
     """
     code = error_code(error)
     is_from_mysql_driver = any(base.__name__ == "MySQLError" for base in type(error).__mro__)

@@ -1,9 +1,9 @@
 """The state of a run that a request shares with its branches.
 
-A *run* is one execution of the caller's transaction function, and a *request* is the part of it that one handler, or
-the function itself, performs. Raising an exception is not enough to stop a run from committing, because the application
-may catch it. Every failure is therefore also recorded here, and checked before further work and before the request
-*votes*, that is, finally declares whether it can commit.
+A *run* is one execution of the caller's transaction function, and a *request* is the work done in that run by one
+handler or by the function itself. Raising an exception is not enough to stop a run from committing, because the
+application may catch it. Every failure is therefore also recorded here, and checked before further work and before the
+request *votes*, that is, gives its final answer on whether it can commit.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class RunState:
 
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
-        # True if a branch has written in so many savepoints that PostgreSQL slows down, which causes a warning.
+        # True if a branch has written in so many savepoints that PostgreSQL slows down. The library then warns.
         self.has_many_subtransactions = False
         # The databases that this run must no longer write to. Each was read at an isolation level that prevents lost
         # updates, in a branch that has since ended. A write in a new branch could overwrite a concurrent update without

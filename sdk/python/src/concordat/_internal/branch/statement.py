@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-# What a statement's text says that it does:
+# The effects that can be recognized from a statement's text:
 #
 # - control: begins, ends or resets a transaction.
 # - notify: uses NOTIFY or LISTEN.

@@ -106,13 +106,13 @@ class Client:
             max_retries: The maximum number of retries. 0 disables retries, and None retries until the deadline.
             hold: Let services keep their database transactions open between calls, so that the function can call a
                 service several times and read its own writes. Concurrent calls are sent one at a time.
-            one_phase_commit: If the run used only one engine or alias, commit there directly, without a prepare and
-                without the cluster. This is about twice as fast. It does not apply if the run made a call, added a
-                payload, is serializable or has an ``id``; ``Result.one_phase`` reports whether it applied. The cluster
-                keeps no record of a one-phase commit, so the transaction is missing from ``get``, the console and the
-                list of lost commits, and a former primary that is still running will accept it. If the response to the
-                commit is lost, no callback runs, and you must check the data to learn the outcome. The option is
-                ignored in nested transactions and in test mode.
+            one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit there directly, without
+                a prepare and without the cluster. This is about twice as fast. It does not apply if the run made a
+                call, added a payload, is serializable or has an ``id``; ``Result.one_phase`` reports whether it
+                applied. The cluster keeps no record of a one-phase commit, so the transaction is missing from ``get``,
+                the console and the list of lost commits. After a database failover, a former primary that is still
+                running will also accept the commit. If the response to the commit is lost, no callback runs, and you
+                must check the data to learn the outcome. The option is ignored in nested transactions and in test mode.
             isolation: The isolation level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes
                 the transaction serializable across all its databases, relative to other transactions at that level.
                 Every route that it calls must declare that level too. Serializable transactions conflict more often, so
@@ -226,8 +226,8 @@ def transaction(
     """Decorate a sync or async function so that each call runs in a transaction. See ``Client.run`` for the options.
 
     Unlike ``Client.run``, the decorator does not retry unless you set ``max_retries``, because existing code may not be
-    safe to run twice. Without retries, a statement waits for a lock for between a quarter and half of ``timeout``, and
-    then raises ConflictError. ``client`` defaults to ``default_client()``.
+    safe to run twice. Without retries, the lock timeout is between a quarter and half of ``timeout``, and a statement
+    that exceeds it raises ConflictError. ``client`` defaults to ``default_client()``.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,8 +1,8 @@
 """Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release).
 
-A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and has
-the services' branches committed, while the caller commits its own. The hard case is a Submit that fails: it may have
-taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
+A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and tells
+the agents to commit the services' branches, while the caller commits its own. The hard case is a Submit that fails: it
+may have taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
 
 ``Attempts.requested_commit`` tracks this uncertainty. It is set just before a commit is requested, and cleared only
 when a rollback is certain.
@@ -59,7 +59,8 @@ class Committer:
     async def admit(self) -> tuple[str, str]:
         """Wait until the cluster has a leader. Return the required id prefix, and the current log index.
 
-        The run sends that index back as ``since``, to show that it began after that point in the log.
+        The run sends that index back as ``since``, so that the cluster can distinguish a new transaction from a retry
+        of one that it has forgotten.
         """
         self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
         return self._start.body.get("id_prefix", ""), self._start.body["index"]
@@ -112,7 +113,7 @@ class Committer:
             if run.one_phase is OnePhaseOutcome.UNKNOWN:
                 raise self._unknown_in_one_phase(run)
 
-            if run.one_phase is OnePhaseOutcome.COMMITTED:  # even if it has since timed out or been cancelled
+            if run.one_phase is OnePhaseOutcome.COMMITTED:  # even if the run has since timed out or been cancelled
                 result = Result(None, run.id, one_phase=True)
             elif prepared and not run.cancelled:
                 self.report.is_logged = True
@@ -182,7 +183,7 @@ class Committer:
             "own_receipts": own,
             "branches": run.payloads,
         }
-        # A successful Submit waits for the services' branches to commit. An outcome learned by ``_recover`` does not.
+        # A successful Submit waits for the services' branches to commit. ``_recover`` returns without waiting for them.
         try:
             answer, others_awaited = await self._submit(run.id, body, tries, self._attempts.deadline), True
         except ClusterError as error:
@@ -258,7 +259,8 @@ class Committer:
 
     async def _release(self, run: Run) -> str | None:
         """Ask the cluster to roll back the run. Return "COMMIT" or "ABORT", or None if the outcome is not known."""
-        # Wait for 1 s, and then keep trying in the background. Giving up would leave the locks until the run's timeout.
+        # Wait for 1 s, and then keep trying in the background. Giving up would leave rows locked until the run's
+        # timeout.
         return await self._attempts.runtime.wait(self._send_release(run), 1)
 
     async def _send_release(self, run: Run) -> str | None:

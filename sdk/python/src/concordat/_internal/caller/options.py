@@ -30,7 +30,7 @@ class Result(Generic[T]):
     """The transaction function's return value."""
     id: str
     pending: Sequence[str] = ()
-    """The participants that have not applied the commit yet. Reads there may not see the writes until they do."""
+    """The participants that have yet to apply the commit. Until they do, queries on them may not see the writes."""
     results: Mapping[str, Any] = field(default_factory=dict)
     """The result of each payload, keyed by participant. Results that are not JSON are base64-encoded strings."""
     one_phase: bool = False

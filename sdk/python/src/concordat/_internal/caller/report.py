@@ -54,8 +54,9 @@ class Report:
 
     async def send_rollback(self, error: BaseException) -> None:
         """Report a rollback that the cluster has not logged, so that ``tx list`` and the console can show it."""
-        # These errors mean that the cluster knows the outcome, or that it may not be a rollback. If the application's
-        # function raised one, however, it concerns some other transaction, and this one did roll back.
+        # These errors normally need no report: either the cluster already knows the outcome, or the transaction may
+        # have committed. If the application's function raised the error, however, it refers to some other transaction,
+        # and this transaction did roll back.
         has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
         is_unlogged_rollback = self.last_id and not self.is_logged and not self._attempts.requested_commit
         if not is_unlogged_rollback or (has_other_outcome and not self.was_raised_by_function):
@@ -67,7 +68,7 @@ class Report:
 
         sending = self._cluster.report(self._attempts.runtime, self.last_id, self._body_with_calls())
 
-        # Send in the background after a cancellation, which should not be delayed.
+        # To avoid delaying a cancellation, send the report in the background.
         if cancelled:
             self._attempts.runtime.spawn(sending)
         else:

@@ -1,6 +1,6 @@
 """Runs the caller's transaction function, and retries it after a conflict (L5).
 
-Each execution of the function is called a *run*. This module handles what spans all the runs: the deadline, the
+Each execution of the function is called a *run*. This module manages what the runs have in common: the deadline, the
 backoff, the tracing span, and the choice of exception to raise. In particular, if a signal or a cancellation interrupts
 a commit, the application must learn that the transaction may have committed.
 """
@@ -73,8 +73,8 @@ def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error
 def _is_repeated_call(run: Run, failure: Failure) -> bool:
     """Return whether a proxy probably delivered the same call twice, in which case a new run may succeed.
 
-    The sign is that a service found its database already in use by this run, although the caller knows of no earlier
-    call that used it.
+    This is suspected when a service finds that the run has already used its database, but the caller knows of no
+    earlier call that did so.
     """
     knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.state.protected_reads)
     return failure.kind is SecondCallError and not knows_first_call
@@ -94,8 +94,8 @@ class Transaction:
         self._keys = keys
         self._deadlocks = deadlocks
         self._chosen_id = attempts.options.id
-        # The context to restore after a run. A ``with`` block normally does that, but an exception from a signal
-        # handler can interrupt its cleanup, and would leave the thread inside a finished run.
+        # The context to restore after a run. A ``with`` block normally restores it, but an exception from a signal
+        # handler can interrupt the block's cleanup and leave the thread inside a finished run.
         self._outer_context = context.get()
 
         self._repeated_calls = 0
@@ -201,8 +201,8 @@ class Transaction:
             self._attempts.retries += 1
             await self._attempts.runtime.sleep(pause)
 
-        # The cluster may have refused the run because a concurrent invocation committed the same id. In that case, this
-        # raises AlreadyCommittedError instead of the conflict.
+        # The cluster may have refused the run because a concurrent invocation committed the same id. In that case,
+        # await_unused raises AlreadyCommittedError instead of the conflict.
         if self._chosen_id and isinstance(error.__cause__, ClusterError):
             with suppress(ClusterError):
                 await self._committer.await_unused(self._chosen_id)  # another call may have committed it
@@ -247,8 +247,8 @@ class Transaction:
         if run.state.has_many_subtransactions:
             _warnings.log_once(MANY_SUBTRANSACTIONS, self._attempts.options.name, self._attempts.options.name, id)
 
-        # Commit or roll back. This continues in the background if our task is cancelled, and setting ``cancelled`` then
-        # stops it from requesting a commit, unless it already has.
+        # Commit or roll back. If our task is cancelled, ``end`` continues in the background. Setting ``cancelled``
+        # prevents it from requesting a commit if it has not done so yet.
         try:
             result = await self._attempts.runtime.shield(self._committer.end(run, succeeded=raised is None))
         except BaseException:

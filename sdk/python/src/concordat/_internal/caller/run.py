@@ -106,7 +106,7 @@ class Run(Request):
 
     @property
     def ends_in_one_phase(self) -> bool:
-        """Whether one-phase commit is allowed, and the run cannot have changed anything but one branch (L16)."""
+        """Whether one-phase commit is allowed, and all of the run's work is in a single branch (L16)."""
         return self._allows_one_phase and len(self.schedulers) == 1 and not self.called and not self.payloads
 
     @property
@@ -130,7 +130,7 @@ class Run(Request):
             )
 
     def _check_before_commit(self) -> None:
-        """Run the checks that normally follow the prepare. They must come first here, since a commit is final."""
+        """Run the checks that normally follow the prepare, since a one-phase commit cannot be undone afterwards."""
         self._run_final_checks()
 
         # This may run on another thread. Recording the commit before reading ``cancelled`` guarantees that a concurrent

@@ -1,4 +1,4 @@
-"""The caller in test mode, which needs no cluster (L13).
+"""The caller in test mode, which needs no cluster (see L13 in docs/design/libraries/caller.md).
 
 When the transaction function succeeds, its database transactions are simply committed one after another. Payloads are
 recorded for the test to inspect, instead of being sent to participants. Committed ids are remembered, so that

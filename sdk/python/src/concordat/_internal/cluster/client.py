@@ -31,8 +31,8 @@ TRY_TIMEOUT = 5.0
 class Tries:
     """Accumulates what is known about the failed tries of one request."""
 
-    # An input, unlike the other fields. If True, new transactions wait while this request is unanswered, because they
-    # would acquire locks and then probably get no decision either (L8).
+    # Unlike the other fields, this is an option that the sender sets. If True, new transactions wait while this request
+    # is unanswered, because they would acquire locks and then probably get no decision either (L8).
     stop_runs: bool = False
     # A failed try got as far as connecting to a node.
     sent: bool = False
@@ -156,7 +156,7 @@ class Cluster:
         return detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
 
     def _fresh(self) -> Status | None:
-        """Return the cached Status, unless it is more than 10 s old or ``invalidate_status`` has invalidated it."""
+        """Return the cached Status, unless it is more than 10 s old or has been invalidated."""
         status = self._status
         return status if status and status.asked > max(self._invalidated_at, time.monotonic() - 10) else None
 

@@ -5,8 +5,8 @@ transaction holds its locks. Slowness alone does not prove a failure, however, b
 for a participant's vote. While a request is slow, the detector therefore polls every node for its Status, which names
 the current leader.
 
-The request is abandoned, so that the client can resend it elsewhere, if another node has become the leader, or if its
-node has stopped responding while others still do.
+The request is abandoned if another node has become the leader, or if the node that it was sent to is silent while
+others respond. The client can then resend it elsewhere.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class FailureDetector:
     def __init__(self, nodes: Sequence[Node]) -> None:
         self._nodes = nodes
         self._mutex = threading.Lock()
-        # The slow requests, with the Status that each was sent with. Completing a future abandons its request, and the
-        # future's result is the reason.
+        # Maps a future for each slow request to the Status that was current when the request was sent. Completing the
+        # future abandons the request, and its result gives the reason.
         self._waiting: dict[Future[str], Status] = {}
         self._unanswered: Counter[Node] = Counter()  # probes sent to each URL since its last response
         self._running = False
@@ -89,7 +89,7 @@ class FailureDetector:
             return True
 
     def _ask(self, node: Node) -> None:
-        """Probe one node, and abandon the requests that its response shows are no longer worth waiting for."""
+        """Probe one node, and use its response to decide which slow requests to abandon."""
         try:
             news = node.status()
         except TryError as error:

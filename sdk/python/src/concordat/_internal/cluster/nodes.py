@@ -1,7 +1,7 @@
 """The HTTP transport to the individual nodes of the cluster.
 
 A Node keeps idle connections to one URL, and sends each request exactly once (a *try*). The ``client`` module decides
-whether to resend. It must know whether a failed request can have reached the node, because a commit request may take
+whether to resend. It must know whether a failed request may have reached the node, because a commit request may take
 effect even if its response is lost.
 """
 
@@ -46,7 +46,7 @@ class TryError(Exception):
         self.sent = sent
         self.unanswered = sent and self.details.get("rejected") != "true"
 
-        # A node's error response says what to do next. Without that field, the error came from the network or a proxy.
+        # A node's error response has an "action" field. If it is missing, the error came from the network or a proxy.
         action = self.details.get("action")
         self.repeatable = action == "RESEND" if action else status in (0, 429, 502, 503, 504)
 
@@ -65,16 +65,17 @@ class Status:
         return f"{self.body['cluster_id']}/{self.body['timeline']}"
 
     def for_run(self, start: Status | None) -> Status:
-        """Return the Status to use for a request of a run that began with ``start``.
+        """Return the Status to use for a run's request, given the Status (``start``) from when the run began.
 
-        If this node belongs to an unrelated cluster, the request still names the original one, so that it is rejected.
+        If this node belongs to an unrelated cluster, the request still names the run's original cluster, so that the
+        node rejects it.
         """
         if start and start.body["cluster_id"] != self.body["cluster_id"]:
             return Status(self.node, start.body, self.asked)
         return self
 
     def send(self, path: str, content: bytes | None, timeout: float) -> Json:
-        """Send a request once. The header makes a different cluster, or a restored copy of this one, reject it."""
+        """Send a request once, naming the cluster so that any other cluster, even a restored copy, rejects it."""
         headers = {"Concordat-Cluster": self.cluster}
         return self.node.send(f"/v1/transactions{path}", content, headers | missing_trace_headers(headers), timeout)
 
@@ -109,7 +110,7 @@ class Node:
         body = self.send("/v1/cluster", None, {}, timeout)
         if not body.get("leader") and not body.get("ready"):
             raise TryError(f"{self.url} has no known leader", status=503)
-        # The node has not applied its log yet. Every node would reject a request that lacks the cluster id.
+        # A node learns the cluster id by applying its log. Without that id, every node would reject our requests.
         if not body.get("cluster_id"):
             raise TryError(f"{self.url} is still starting", status=503)
         return Status(self, body, asked)

@@ -1,9 +1,9 @@
 """Delivers an HTTP request within a run, resending it if it reaches the wrong replica (H4) or a busy one (H7).
 
 A service may be keeping the run's database transaction open from an earlier call (a *hold*). Only one replica has that
-connection, and the request identifies it with a *ticket* from the earlier response. Any other replica responds with
-status 421, which counts as a *miss*. A replica that is stopping or has no free thread responds with 429. No handler has
-run in either case, so it is safe to resend the request.
+connection, and the request identifies that replica with a *ticket* from the earlier response. Any other replica
+responds with status 421, which counts as a *miss*. A replica that is stopping or has no free thread responds with 429.
+No handler has run in either case, so it is safe to resend the request.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Transmission:
     ends_hold: bool = False
     """If True, send an OPTIONS request to the same URL instead, with no body and only these headers.
 
-    This happens after the original call has returned to the application.
+    This request ends the hold, and is sent after the original call has returned to the application.
     """
 
 
@@ -158,7 +158,7 @@ class Exchange:
                 return answer, receipts
 
             # Three misses in a row at one replica, or repeated rejections, suggest that the load balancer picks a
-            # replica per connection. Close the connection after each response, so that it picks again.
+            # replica per connection. Close the connection after each response, so that the load balancer picks again.
             is_stuck = misses[-3:] == [holder] * 3 or rejections >= 2
             if is_stuck:
                 headers["Connection"] = "close"

@@ -169,7 +169,7 @@ class Hold:
         """Transfer all held work to the request that will roll it back. That request must then call ``end``.
 
         The run may continue afterwards, and base a write on what the hold has read. While rolling back, the request
-        therefore finds out in which databases such a write could lose an update, and tells the caller.
+        therefore identifies the databases in which such a write could lose an update, and reports them to the caller.
         """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
@@ -177,8 +177,8 @@ class Hold:
             if was_idle:
                 return self._take_work(state)
 
-        # The hold has already ended, or a call is still using its branches. Either way, there is no telling what they
-        # have read, so the run must not continue.
+        # The hold has already ended, or a call is still using its branches. Either way, there is no telling what the
+        # branches have read, so the run must not continue.
         state.fail(lost_hold(_ENDED))
         return HeldWork()
 
@@ -211,7 +211,7 @@ class Hold:
         """
         self._take_back(state, schedulers)
 
-        # No call has left any work, so no ticket is needed. A hold that has ended continues below, and fails the run.
+        # No ticket is needed if no call has left any work. If the hold has ended, fall through and fail the run.
         if not (self._steps or self._branches or begun_holds or self._ended):
             return None
         if len(self._steps) >= _MAX_STEPS:
@@ -283,7 +283,7 @@ class Hold:
     async def _check(self) -> None:
         """Periodically check whether the hold has timed out or lost a connection, and end it if so.
 
-        If a run ends without reaching this hold, the database's agent terminates the hold's sessions. The service
+        If a run ends without notifying this service, the database's agent terminates the hold's sessions. The service
         notices that only by using a connection, and would otherwise keep the connections checked out until the timeout.
         """
         if self.first.remaining() <= 0:

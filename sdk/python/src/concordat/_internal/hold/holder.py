@@ -26,14 +26,15 @@ from .relay import Relay
 class Holder:
     """Owns the holds of this process, under a random name that appears in their tickets.
 
-    It is created on the first transactional request, because a server may fork after loading the application.
+    It is created on the first transactional request, because a server may fork after loading the application, and each
+    worker process needs its own name.
     """
 
     def __init__(self, service_name: str, ordinal: int) -> None:
         """``ordinal`` distinguishes this service from others with the same name in the same process."""
         self.service_name = service_name
         self.name = random_name(16)
-        # Counts the server's busy threads, so that one always stays free for the calls of holds.
+        # Counts the server's busy threads, so that one always stays free for calls to existing holds.
         self.budget = budget_of(os.getpid())
         # Forwards calls between the server's worker processes.
         self.relay = Relay((service_name, ordinal), self.name)

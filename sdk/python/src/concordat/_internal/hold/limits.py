@@ -1,4 +1,4 @@
-"""Limits holds, so that threads and connections remain available for other requests (H7).
+"""Caps the number of holds, so that threads and connections remain available for other requests (H7).
 
 A *hold* keeps a database transaction open between calls. It occupies a pooled connection and keeps its row locks for
 all that time, and it needs a free server thread for its next call. Without limits, holds could exhaust the pool, or

@@ -4,9 +4,9 @@ When a service keeps a database transaction open between calls (a *hold*), every
 has the connection (the *holder*).
 
 gunicorn and uvicorn workers share one port, so a load balancer cannot choose among them. Each worker that owns holds
-therefore also listens on a Unix socket. The socket's name is a hash of the service and the address on which the request
-arrived, followed by the holder's name. As a result, a request is never forwarded to a different service, even one with
-the same name.
+therefore also listens on a Unix socket. The socket's name consists of a hash and the holder's name. The hash covers the
+service and the address on which the request arrived, so a request is never forwarded to a different service, even one
+with the same name.
 
 Each connection carries one request. The response consists of the status and headers, the body chunks, and a final None.
 All values are serialized with ``marshal``, which is safe because only the current user can access the socket directory.
@@ -77,7 +77,7 @@ def _remove_dead_sockets(directory: Path) -> None:
 
 
 class Relay:
-    """Both ends of the forwarding for one service in one worker process: ``forward`` sends, and ``listen`` receives."""
+    """Forwards a service's requests to other workers (``forward``), and accepts requests from them (``listen``)."""
 
     def __init__(self, service: object, holder: str) -> None:
         """``service`` identifies the service, and must have the same repr in all workers."""

@@ -1,9 +1,9 @@
-"""Ends the holds that this process's calls have begun in other services (H5).
+"""Ends the holds that this process's calls have begun in other services.
 
 A service with a *hold* leaves its database transaction open for further calls, and responds with a *ticket* that
 identifies the work so far. After the last call, the library sends the service an OPTIONS request with the latest
 tickets, and gets back receipts for the prepared branches. After a failure, a similar request *drops* the hold, which
-rolls it back.
+rolls it back. See rule H5 in docs/design/libraries/hold.md.
 
 A run may continue after a drop. Suppose that the hold read a balance at an isolation level that prevents lost updates
 (a *protected read*), and a later call writes the new balance. That write would be in a new transaction, and could
@@ -30,7 +30,7 @@ from .exchange import Exchange, UndeliverableError, discard
 Keep = Callable[[list[str], Tickets], None]
 
 # The request that ends a hold reuses the first call's headers, because a gateway needs the same credentials and routing
-# information. These headers apply only to the original call, and are left out.
+# information. The exceptions are the headers below, which apply only to the original call.
 _PER_CALL_HEADERS = re.compile(
     r"content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*"
     r"|x-(http-)?method(-override)?|trace(parent|state)|concordat-.*",
@@ -51,12 +51,13 @@ class RemoteHold:
     async def prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> None:
         """Ask the service to prepare its hold. Pass the resulting receipts to ``keep``, or record a failure."""
         try:
-            # Send the request in the way that the HTTP client requires: on its event loop, or on a thread if it blocks.
+            # An asynchronous HTTP client must run on its own event loop, and a blocking one on a thread.
             failure = await state.runtime.delegate(self._exchange.runtime, self._prepare(state, tickets, keep))
         except UndeliverableError as error:
             failure = error.failure
         except Exception as error:
-            # Report only the exception's type, and do not chain it: ``requests`` puts the query string in its messages.
+            # Report only the exception's type, and do not chain it: error messages from ``requests`` include the query
+            # string, which may contain secrets.
             problem = f"{self._exchange.target} did not respond to the prepare request: {type(error).__name__}"
             failure = lost_hold(problem)
 
@@ -64,7 +65,7 @@ class RemoteHold:
             state.fail(failure)
 
     async def _prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> Failure | None:
-        """Send the request to prepare. Return None if it succeeded, and otherwise the failure."""
+        """Send the prepare request. Return the failure, or None on success."""
         header = replace(state.header, tickets=tickets, end="prepare")
         answer, outcome = await self._exchange.send(state, header, state.expires)
         body = await discard(answer, read=outcome is not None or answer.status >= 400)

@@ -95,7 +95,7 @@ class Scheduler:
             is_current = transaction is self.savepoints.current
 
             # PostgreSQL rejects all statements after an error. If the error occurred in a read beside a writer, the
-            # library has already rolled it back, and must reject them itself.
+            # library has already rolled that read back, so it must emulate this behavior.
             if transaction.aborted and not is_current:
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
@@ -158,9 +158,10 @@ class Scheduler:
         """Leave a held branch ready for the next call, and return whether this call wrote."""
         wrote = self.branch.end_call(self.ending_transactions(succeeded), succeeded)
 
-        # When a SELECT fails, SharedReads asks whether the branch has ever written, and blames any unexplained write on
-        # the preceding SELECTs. Tell it about this call's writes, so that they do not fail a later call. A failed call
-        # counts too, because the database's answer includes writes that were rolled back.
+        # Tell SharedReads about this call's writes. Otherwise, if a SELECT failed in a later call, SharedReads would
+        # learn from the database that the branch has written, assume that rolling back the SELECT had undone the write,
+        # and fail the run. A failed call counts too, because the database's answer includes writes that were rolled
+        # back.
         if wrote or not succeeded:
             self._history.shared_reads.note_possible_write()
         return wrote
@@ -235,7 +236,7 @@ class Scheduler:
         self._history.snapshot.check(branch, transaction, statement)
 
     def _record_statement(self, transaction: LocalTransaction, statement: Statement) -> None:
-        """Number the statement, so that a commit can tell which open transactions read before it wrote."""
+        """Number the statement, so that a committing writer can tell which open transactions have read stale data."""
         self.savepoints.open.add(transaction)
         transaction.worker = self.branch.database.worker()
         transaction.last_statement = next(self._numbers)
@@ -244,8 +245,8 @@ class Scheduler:
         if not transaction.first_read and not only_sets:
             transaction.first_read = transaction.last_statement
 
-        # In PostgreSQL, each savepoint that writes is a subtransaction. Too many slow down the server, so the request
-        # logs a warning when they fill the cache.
+        # In PostgreSQL, each savepoint that writes is a subtransaction. The server slows down once a session's
+        # subtransaction cache overflows, so the request logs a warning when that cache is full.
         if "write" in statement.traits and not transaction.sent_write:
             transaction.sent_write = True
             self._history.subtransactions += 1

@@ -1,9 +1,9 @@
 """Maps local transactions to savepoints: a commit releases the savepoint, and a rollback returns to it (L1).
 
 A *local* transaction is one that the application begins itself, inside the request's one real transaction (the branch).
-Only one at a time, the *current* one, has savepoints in the database, and the ``overlap`` module decides which. A
-transaction that has not written can be *suspended*: its savepoints are released so that another can use the connection,
-and are set again when it resumes.
+Only the *current* local transaction has savepoints in the database; the ``overlap`` module decides which one is
+current. A transaction that has not written can be *suspended*: its savepoints are released so that another can use the
+connection, and are set again when it resumes.
 
 In the database, the current transaction is the savepoint concordat_0, and the savepoints that the application sets
 inside it are concordat_1, concordat_2 and so on. An autocommit statement is treated as a transaction whose ``scope`` is
@@ -64,8 +64,8 @@ class Savepoints:
             )
             transaction.aborted = False
 
-            # Suspending and resuming the transaction recreated this savepoint after a SET LOCAL that originally
-            # followed it. The rollback would therefore leave that setting in place.
+            # The application set this savepoint and then ran SET LOCAL, but suspending and resuming the transaction
+            # replayed the two in the opposite order. The rollback would therefore leave that setting in place.
             if savepoint.lost_settings:
                 forbid_overlap(
                     self._state,
@@ -176,8 +176,8 @@ class Savepoints:
             return
         self._shared.release(self._branch)
 
-        # MariaDB and MySQL detect writes by comparing the session's row counters. Reading them costs a round trip, so
-        # take a baseline only if ``has_written`` may be called for this transaction.
+        # In MariaDB and MySQL, the library detects writes by comparing the session's row counters. Reading them costs a
+        # round trip, so take a baseline only if ``has_written`` may be called for this transaction.
         needs_baseline = transaction.scope or transaction.read_only or len(self.open) > 1
         if needs_baseline and not transaction.wrote:
             transaction.counters = self._branch.write_counters()
@@ -251,12 +251,12 @@ class Savepoints:
             with suppress(Exception):  # an error here has already marked the branch as broken
                 # Another service wrote while this transaction was open, so the rollback normally fails the run.
                 # However, SQLAlchemy also rolls back when it closes a session that only read, which is harmless. The
-                # adapter tells the cases apart by ``transaction.wrote``, so update that flag before the evidence is
-                # rolled back.
+                # adapter tells the cases apart by ``transaction.wrote``, so update that flag now, while the database
+                # can still report the writes.
                 self.has_written(transaction)
 
         # In PostgreSQL, this rollback releases the locks of a SELECT FOR UPDATE. In a hold, the caller may expect them
-        # to last until its next call, so the branch needs to know.
+        # to last until its next call, so record their release: a write in that call could be a lost update.
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
         self._branch.rolled_back_locking_read |= only_locked
         self._undo(transaction, 0)

@@ -52,7 +52,7 @@ class Settings:
         if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
             transaction.unknown_settings = True
 
-        # In a hold, the next call would inherit such a setting. That call will fail with this explanation.
+        # In a hold, the next call would inherit a setting that cannot be restored, so make it fail with this message.
         if UNKNOWN in session or transaction.unknown_settings:
             self._branch.unrestorable_session = (
                 "that call changed a setting whose name or scope is not clear from the SQL text: give set_config a "
@@ -77,7 +77,7 @@ class Settings:
         """Set a transaction's local settings aside while another transaction uses the connection."""
         if transaction.scope:
             transaction.suspended_settings = self._branch.suspend_settings()
-        else:  # an autocommit statement never resumes, but its settings must still be checked
+        else:  # an autocommit statement never resumes, but check that no function changed a session setting
             self._branch.hide_settings()
 
         # When the transaction resumes, its settings are reapplied first, and its savepoints are recreated afterwards.

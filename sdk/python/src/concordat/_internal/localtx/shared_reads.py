@@ -7,8 +7,8 @@ well-known built-in functions.
 Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
 second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
 committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and fails
-the run if it has. The answer says something about the reads only if nothing else has written, which is why sharing
-stops at the first write.
+the run if it has. This check cannot tell which statement wrote, so sharing stops at the first write by any other
+statement.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class SharedReads:
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:
-            # Even a plain read counts if it is in a local transaction. That is where users are told to put a SELECT
-            # that writes, so its write must not be blamed on the autocommit reads that follow.
+            # A plain read in a local transaction counts as a possible write, because users are advised to wrap any
+            # SELECT that writes in one. Its write must not be attributed to the autocommit reads that follow.
             self.note_possible_write()
 
     def note_possible_write(self) -> None:
@@ -77,7 +77,7 @@ class SharedReads:
         # A view's function may also have changed a setting. After a single read, the setting can simply be restored.
         if reads == 1:
             branch.restore_settings()
-        else:  # the later reads would already have inherited a changed setting, so check instead of restoring
+        else:  # later reads would already have used a changed setting, so fail if there is one
             branch.end_shared_reads()
 
     def check_rollback(self, branch: Branch) -> None:

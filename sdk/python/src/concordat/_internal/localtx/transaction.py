@@ -3,7 +3,7 @@
 Inside a distributed transaction, the application's own (*local*) transactions are emulated with savepoints on one
 shared connection. The database no longer isolates them from each other, so the library records what each has done, in
 order to detect when they would interfere. A transaction that has not written may be *suspended*, which releases its
-savepoints while another one uses the connection.
+savepoints while another transaction uses the connection.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Savepoint:
     """A savepoint that the application set inside a local transaction."""
 
     name: str
-    # Records whether the savepoint was rolled back, for the calls and callbacks that were made inside it.
+    # Lets the calls and callbacks inside the savepoint find out whether it was rolled back.
     scope: Scope
     # The number of writes that the transaction had made when the savepoint was set.
     earlier_writes: int
@@ -63,7 +63,7 @@ class LocalTransaction:
     """
 
     checkout: Checkout
-    # Records whether the transaction was rolled back, for the calls and callbacks that were made inside it. None for an
+    # Lets the calls and callbacks inside the transaction find out whether it was rolled back. None for an
     # autocommit statement.
     scope: Scope | None
     isolation: Isolation | None = None
@@ -71,8 +71,8 @@ class LocalTransaction:
     read_write: bool = False  # READ WRITE was requested explicitly, overriding the session's default
     savepoints: list[Savepoint] = field(default_factory=list)
 
-    # True if the transaction is known or assumed to have written. False proves nothing, because even a SELECT can write
-    # through a stored function, so the database must then be asked.
+    # True if the transaction is known or assumed to have written. If this is False, only the database can tell, because
+    # even a SELECT can write through a stored function.
     wrote: bool = False
     # In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write.
     counters: object = None
@@ -101,7 +101,7 @@ class LocalTransaction:
     overdue: bool = False  # another transaction timed out waiting for this one
     ended: Future[None] | None = None  # created by the first waiter, and completed when the transaction ends
 
-    # True if the transaction has used SET LOCAL, so that old values were saved for its commit to restore.
+    # True if the transaction has used SET LOCAL. The previous values were saved, and are restored when it commits.
     saved_settings: bool = False
     # The transaction's SET LOCAL values while it is suspended.
     suspended_settings: str = ""

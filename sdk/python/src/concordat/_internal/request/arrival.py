@@ -5,8 +5,9 @@ free for the next call, so the library needs the number of threads. WSGI does no
 application must declare it.
 
 Second, a call that reaches the wrong worker process should be forwarded to the one with the open transaction. That is
-safe only if no application middleware has already run. Neither WSGI nor ASGI reveals this, so the call stack is
-inspected. If forwarding is unsafe, the sender resends the request until it reaches the right worker.
+safe only if no application middleware has run yet, because any state that it set up would be lost. Neither WSGI nor
+ASGI reveals which middleware has run, so the call stack is inspected. If forwarding is unsafe, the sender resends the
+request until it reaches the right worker.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class Arrival:
     def from_wsgi(cls, environ: dict[str, Any], app: Callable[..., Any]) -> Arrival:
         """Describe a WSGI request.
 
-        ``app`` handles requests forwarded by other workers, and must include the middleware.
+        ``app`` handles requests forwarded by other workers, and must include the Concordat middleware.
         """
         headers = {key[5:].lower().replace("_", "-"): value for key, value in environ.items() if key[:5] == "HTTP_"}
         arrival = cls(_hidden_header(environ) | headers, functools.partial(_read_wsgi, environ))
@@ -109,7 +110,7 @@ class Arrival:
         arrival.threads = None if environ.get("wsgi.multithread") else 1
         if environ.get("wsgi.multiprocess") and _is_outermost():
             # Only workers that listen on the same address forward requests to each other. Prefer the socket's real
-            # address, because on a Unix socket the client controls SERVER_NAME and SERVER_PORT.
+            # address to SERVER_NAME and SERVER_PORT.
             address = environ.get("SERVER_NAME"), environ.get("SERVER_PORT")
             if connection := environ.get("gunicorn.socket"):  # on a Unix socket, the client controls those two values
                 address = connection.getsockname()

@@ -34,8 +34,8 @@ from .serializable import check_confirmation, forbid_success
 
 R = TypeVar("R")
 
-# These redirects say that the resource is at another URL, so they need no receipts. In contrast, a handler often sends
-# 302 or 303 after it has written.
+# These redirects mean that the request must be handled at another URL, so they need no receipts. In contrast, a handler
+# often sends 302 or 303 after writing to its database.
 REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
 REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
 
@@ -163,7 +163,7 @@ class OutgoingCall:
         Args:
             method: The HTTP method, in upper case. It is included in the signature.
             url: The request's URL.
-            headers: The request's headers. Their credentials are reused for the request that ends a hold.
+            headers: The request's headers. Any credentials in them are reused for the request that ends a hold.
             transmit: Sends the request once. It is called again if the request reaches the wrong replica or a busy one.
                 It may also be called later, from another thread, to end a hold.
             repeatable: Whether ``transmit`` can be called more than once. If not, a transaction that uses holds fails.
@@ -283,8 +283,8 @@ class OutgoingCall:
             await exchange.runtime.until(self._queue_entry, request.state.remaining())
             request.state.check()
 
-        # If an earlier call began a hold and then failed after a redirect, roll that hold back first. This call may
-        # need the rows that the hold has locked.
+        # An earlier call may have begun a hold, been redirected, and then failed at the new URL. Roll that hold back
+        # first, because this call may need the rows that it has locked.
         await drop_and_continue(request.state, request.unwanted_holds, exchange.runtime)
         request.state.check()
         return request.tickets | self._work.tickets
@@ -293,8 +293,8 @@ class OutgoingCall:
         self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, logged: LoggedCall
     ) -> Failure | None:
         """Return the failure that the service reported in its response header, if any."""
-        # The header also names databases that the service read in branches that have now ended. A later write to one of
-        # them could lose an update, which ``Request.check_protected_reads`` detects.
+        # The header also names databases in which the service read data and then ended its branch. A later write to one
+        # of them could lose an update, so record them for ``Request.check_protected_reads``.
         if outcome:
             self._request.state.protected_reads.update(outcome.reads)
 
@@ -369,7 +369,7 @@ class OutgoingCall:
     def _add_tickets(self, exchange: Exchange, tickets: Tickets, sent: Tickets) -> None:
         # The responding service lists its own ticket first. If the request carried no ticket for that service, this
         # call has begun a new hold, which this process must later prepare or roll back. The remaining tickets come from
-        # services further downstream, whose holds the responding service ends.
+        # services further downstream. The responding service is responsible for ending those holds.
         first = next(iter(tickets), None)
         if first and first not in sent:
             self._work.holds.append(RemoteHold(first, tickets[first], exchange))

@@ -23,7 +23,7 @@ orm_hooks: list[Callable[[Callable[[], None], bool], bool]] = []
 
 
 def call_now(callback: Callback) -> Awaitable[object] | None:
-    """Run a callback immediately. If an event loop is running, start an async callback as a task, and return it."""
+    """Run a callback now. If it is async and an event loop is running, start it as a task and return the task."""
     if not inspect.isawaitable(value := callback()):
         return None
 
@@ -73,9 +73,9 @@ def after_commit(callback: Callable[[], object]) -> Awaitable[object] | None:
 def after_rollback(callback: Callable[[], object]) -> None:
     """Register a callback to run once the run, or this request, has definitely been rolled back.
 
-    Use it to undo effects outside the database. Register it before the work that it undoes, because this function
-    raises if the run has already failed. Every retry registers its own callbacks, and a service's callbacks may run
-    while the next retry is already in progress.
+    Use it to undo effects outside the database. Register the callback before the work that it undoes, because this
+    function raises if the run has already failed. Every retry registers its own callbacks, and a service's callbacks
+    may run while the next retry is already in progress.
 
     If an enclosing local transaction rolls back but the run commits, the callback runs after that commit. With no
     transaction of any kind, this function does nothing. In all other respects, it behaves like ``after_commit``.

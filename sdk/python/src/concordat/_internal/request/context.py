@@ -73,8 +73,8 @@ def set_rollback_only(reason: str = "the application called set_rollback_only") 
 def outside() -> AbstractContextManager[None]:
     """Return a context manager whose block runs outside the transaction.
 
-    Calls made in the block carry no transaction header, and statements commit on their own, even on a strict pool. They
-    use a different connection from the transaction, so with SQLAlchemy they need a separate session.
+    Calls made in the block carry no transaction header, and statements commit on their own, even on a strict pool. The
+    statements use a different connection from the transaction, so with SQLAlchemy they need a separate session.
 
     The block cannot see the transaction's uncommitted writes. If a background job needs those rows, start it from
     ``after_commit`` or use a job queue in the database. Only the job queue survives a crash.
@@ -85,7 +85,7 @@ def outside() -> AbstractContextManager[None]:
 def independent() -> None:
     """Allow one run to call this handler several times, each time in a separate database transaction.
 
-    Independent calls cannot see each other's writes, wait for each other's locks, and can lose updates. Prefer the
+    Independent calls block on each other's locks, cannot see each other's writes, and can lose updates. Prefer the
     caller's ``hold`` option where possible.
 
     Call this before the first statement. A caller that shares a database with a service must call it too. Outside a

@@ -58,9 +58,9 @@ class IncomingRequest:
     """The route pattern that the framework matched. Set it before ``end``, so that warnings are logged per route."""
 
     callbacks_done: Future[None] | None = None
-    """Completes when the request's callbacks are done.
+    """A future that completes when the request's callbacks have finished.
 
-    ``end`` sets it if there are any, and ``Service.astop`` waits for it.
+    ``end`` creates it if the request has callbacks, and ``Service.astop`` waits for it.
     """
 
     def __init__(
@@ -142,8 +142,8 @@ class IncomingRequest:
         earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
-                # The handler raised, but an exception handler turned the error into a successful response. That is
-                # acceptable only if there is no half-finished work to commit.
+                # An exception handler may have turned the request handler's exception into a successful response. That
+                # is acceptable only if there is no half-finished work to commit.
                 if succeeded and self._exception and not await request.end_and_ask_if_read_only():
                     request.state.forbid(
                         f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
@@ -217,8 +217,8 @@ class IncomingRequest:
         elif not prepared:  # if the request was held successfully, its callbacks have moved to the hold
             self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
-        # Whatever the result, tell the caller in which databases a later write could lose an update, because this
-        # request read them in a branch that has ended. Also report whether a database or service was unavailable.
+        # Whatever the result, tell the caller which databases this request read in branches that have ended, if a later
+        # write to them could cause a lost update. Also report whether a database or service was unavailable.
         reads, unavailable = sorted(request.state.protected_reads), request.state.unavailable
         if failure := request.state.failure:
             return replace(failure.header, reads=reads, unavailable=unavailable)
@@ -268,7 +268,7 @@ class IncomingRequest:
         if not request.callbacks():
             return None
         hold = request.hold if not request.header.end else None
-        # While the branches stay open in a hold, the choice is left to the request that prepares the hold.
+        # While the branches stay open in a hold, none can be polled. The request that prepares the hold picks one.
         if hold and (hold.has_branches or any(branch.begun for branch in used)):
             return None
         if not used:
@@ -297,12 +297,12 @@ class IncomingRequest:
                 logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
                 continue
 
-            # The database's clock says that the marker's time is up. Our monotonic clock can lag behind it if this
-            # machine was suspended.
+            # According to the database's clock, the marker's retention period has ended. Our monotonic clock can lag
+            # behind if this machine was suspended.
             if outcome == "expired":
                 break
 
-            # A missing marker proves a rollback only until ``marker_ends``, because it may be deleted afterwards.
+            # A missing marker proves a rollback only until ``marker_ends``, after which markers may be deleted.
             if outcome == "committed" or (outcome == "absent" and time.monotonic() < marker_ends):
                 await request.run_callbacks(committed=outcome == "committed")
                 return

@@ -6,7 +6,7 @@ which leaves the branches open for the next call. The hold records the call as a
 *ticket* that the next call presents to continue from that step.
 
 A request also collects the receipts and tickets that its own calls return. Before the transaction can commit, every
-hold must be prepared, which exchanges its ticket for receipts.
+hold must be prepared, at which point receipts replace its ticket.
 
 A hold that is no longer wanted is *dropped*, which rolls it back. Problems are recorded with ``state.forbid``, which
 marks the run as rollback-only.
@@ -100,7 +100,7 @@ class Request:
         # The tickets that this request's calls returned. A service passes them back to its own caller.
         self.changed_tickets: Tickets = {}
         self.begun_holds: list[RemoteHold] = []  # downstream holds that this request must prepare or drop
-        self.unwanted_holds: list[RemoteHold] = []  # holds to drop, because their call failed after a redirect
+        self.unwanted_holds: list[RemoteHold] = []  # to drop: a service wrote, then redirected to a URL that failed
         # With holds, calls wait in this queue, because each needs the tickets that the previous one returns.
         self.call_queue = WaitQueue()
 
@@ -117,7 +117,7 @@ class Request:
         self.storage: dict[object, Any] = {}
         self.after_run: list[Callable[[bool], Awaitable[None]]] = []  # in a caller; told whether the run committed
         self.after_response: list[Callable[[], object]] = []  # in a service; called when the request has ended
-        self.retry_obstacle = ""  # if a retry would not behave like this run, the reason
+        self.retry_obstacle = ""  # why a retry would behave differently from this run, or ""
 
         self._timer = runtime.later(header.timeout_ms / 1000, lambda: self.abandon(self.state.timeout))
 
@@ -135,8 +135,8 @@ class Request:
                 held, step = (hold.take(self.state, database), hold.next_step) if hold else (None, None)
                 self.schedulers[database] = held or Scheduler(new_branch(self.state, database, step, self.in_test_mode))
 
-                # Note whether another pool in use leads to the same database. The database would refuse the second
-                # branch, and the error message can then name the real cause.
+                # Note whether another pool in use leads to the same database. If so, the database will refuse the
+                # second branch, and the error message should name the other pool as the cause.
                 used = [*self.schedulers, *(hold.databases() if hold else ())]
                 self.schedulers[database].branch.twin = next(filter(database.is_twin_of, used), None)
             scheduler = self.schedulers[database]
@@ -145,7 +145,7 @@ class Request:
         if hold:
             lease = functools.partial(lease_for_hold, self.state, database, hold.max_holds, lease)
 
-        # A caller that has neither another branch nor any calls holds no locks. Its wait for a connection cannot be
+        # A caller holds no locks if it has no other branch and has made no calls. Its wait for a connection cannot be
         # part of a deadlock, so it is allowed to wait longer.
         scheduler.branch.connect(lease, holds_no_locks=self.is_caller and len(self.schedulers) == 1 and not self.called)
         return scheduler
@@ -178,7 +178,7 @@ class Request:
         application expects that level to detect a concurrent update, so the library calls the read *protected*. But the
         first call's branch has already ended, and the database would let the second call overwrite the update.
 
-        Return the recorded failure, or None if there is no such database.
+        Return the recorded failure, or None if the check passes.
         """
         participants = self.state.protected_reads.intersection(map(participant_of, self.all_receipts()))
         if not participants:
@@ -202,7 +202,7 @@ class Request:
         return failure
 
     def note_remote_write(self, scopes: Iterable[Scope]) -> None:
-        """Record a write by a service or payload, which rolling back the enclosing local transactions cannot undo."""
+        """Record a write by a service or payload. A rollback of the enclosing local transactions cannot undo it."""
         with self.state.mutex:
             self.wrote_elsewhere = True
             for scope in scopes:
@@ -226,9 +226,9 @@ class Request:
     def callbacks(self) -> list[PendingCallback]:
         """Return the callbacks that may still run.
 
-        If a callback was registered in a local transaction that has rolled back, its work is undone even if the run
-        commits. Such an ``after_commit`` callback is left out, and an ``after_rollback`` callback is marked as
-        ``undone``, which makes it run after either outcome.
+        If a callback was registered in a local transaction that has rolled back, that transaction's work is undone even
+        if the run commits. In that case, an ``after_commit`` callback is omitted, and an ``after_rollback`` callback is
+        marked as ``undone``, which makes it run after either outcome.
         """
         marked = [
             replace(callback, undone=True) if any(scope.rolled_back for scope in scopes) else callback
@@ -266,7 +266,7 @@ class Request:
         try:
             if succeeded:
                 await self._prepare()
-        except BaseException:  # an interruption must not leave the locks until the timeout
+        except BaseException:  # an interruption must not leave rows locked until the timeout
             await self.close(commit=False)
             raise
         return await self._conclude(succeeded)
@@ -287,7 +287,7 @@ class Request:
 
         wrote = [await each.branch.run(each.end_call, succeeded) for each in self.schedulers.values()]
         if succeeded:
-            # Check again: ``end_call`` may have waited for another thread's local transaction, which rolled back.
+            # Check again: ``end_call`` waits for other threads' local transactions, and one may have rolled back.
             self._run_final_checks()
 
         # If a failed request wrote in other services, those writes must not commit. Withhold their tickets, and let
@@ -299,7 +299,7 @@ class Request:
                 tickets = self.changed_tickets
                 holds, self.begun_holds = self.begun_holds, []
             else:
-                self.has_unvalidated_reads = True  # the reads of those calls end too
+                self.has_unvalidated_reads = True  # once those calls are rolled back, their reads cannot be checked
 
         callbacks = self.take_callbacks() if succeeded else []
         read_only = not succeeded or not (any(wrote) or self.wrote_elsewhere or callbacks)
@@ -322,7 +322,8 @@ class Request:
         """Reject all further statements and calls."""
         with self.state.mutex:
             self.state.ended = True
-            # An unfinished call may already have received a response, such as a redirect.
+            # An unfinished call may already have received a response, such as a redirect. The reads behind that
+            # response will not be checked for serialization conflicts.
             self.has_unvalidated_reads |= self.calls_in_progress > 0
             if succeeded and self.calls_in_progress:  # the call's receipts would arrive too late
                 self.state.forbid("a call is still in progress: wait for all calls before you return")
@@ -334,7 +335,7 @@ class Request:
         if not self.state.failure:
             await run_concurrently(self.runtime, self.branches, self._prepare_branch)
 
-        # Check again: the prepare may have waited for another thread's or task's local transaction, which rolled back.
+        # Check again: the prepare waits for local transactions in other threads or tasks, and one may have rolled back.
         self._run_final_checks()
 
     def _prepare_branch(self, branch: Branch) -> None:
@@ -368,16 +369,18 @@ class Request:
 
     async def _conclude(self, succeeded: bool) -> bool:
         """Make the request's result final, and roll back unless it is a success."""
-        # Any holds that are still listed must be rolled back. The caller may continue after a service's request has
-        # failed, so a service waits to learn which databases those holds have read, and reports them.
+        # Any holds that are still listed must be rolled back. A service waits for the rollbacks, whose responses list
+        # the databases that were read. The caller needs that list for ``check_protected_reads``, because it may
+        # continue after this request fails.
         if not self.is_caller:
             await drop_and_continue(self.state, self.unwanted_holds, self.runtime)
             await drop_and_continue(self.state, self.begun_holds, self.runtime)
 
         with self.state.mutex:
             succeeded = self.state.may_commit() and succeeded
-            # Setting ``voted`` makes the result final, and turns the timeout handler into a no-op. After a failure, it
-            # is set only after the rollback, because the timeout may have to interrupt a statement that blocks it.
+            # Setting ``voted`` makes the result final, and turns the timeout handler into a no-op. On failure, roll
+            # back before setting it, because the timeout handler may have to interrupt a statement that is blocking the
+            # rollback.
             self.state.voted = succeeded
 
         if not succeeded:

@@ -14,7 +14,7 @@ from .warnings import Warnings
 
 
 class Route(TypedDict, total=False):
-    """Options that control how a route participates in transactions. Set on the service, they apply to all routes."""
+    """Options that control how a route participates in transactions. They can also be set service-wide."""
 
     incoming: Literal["accept", "require", "ignore"]
     """How the route treats transactions. If this is unset, transactional requests are rejected with status 403.
@@ -28,8 +28,9 @@ class Route(TypedDict, total=False):
     """The isolation level of a request's branches, such as "READ COMMITTED".
 
     A route can join a serializable transaction only if it declares "SERIALIZABLE"; see ``concordat.Client.run``. The
-    option does not affect requests outside a transaction. In PostgreSQL, you must therefore move all code that writes
-    to the route's tables to SERIALIZABLE before you declare that level.
+    option does not affect requests outside a transaction. PostgreSQL detects serialization conflicts only among
+    SERIALIZABLE transactions, so before you declare that level there, switch all code that writes to the route's tables
+    to SERIALIZABLE.
     """
     independent: bool
     """Allows a request to use a database that its transaction already uses, as when two services share one.

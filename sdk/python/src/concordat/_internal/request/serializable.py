@@ -28,8 +28,8 @@ from ..wire.response import ReceiptsHeader
 from .request import Request
 from .route import Route
 
-# The error messages for three things that a transaction cannot combine with SERIALIZABLE: payloads, independent work (a
-# second branch in the same database), and asking for the level only after the transaction has begun.
+# The error messages for three unsupported uses of SERIALIZABLE: with payloads, with independent work (a second branch
+# in the same database), and in a nested transaction whose outer transaction is not serializable.
 PAYLOAD_REFUSAL: Final = (
     "a serializable transaction cannot have a payload, because nothing would validate its reads: run SQL on a wrapped "
     "database instead, or ask for a weaker level"
@@ -95,7 +95,7 @@ def check_confirmation(request: Request, target: str, status: int, response_head
     else:
         # A hold normally keeps a failed call's branch open, so list the exceptions: holds are disabled in the service,
         # the call is part of a cycle (A calls B, which calls back into A), or the service had to roll back work in
-        # further services.
+        # downstream services.
         advice = (
             "Raise an error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the "
             "call loops back to a waiting service, or if its own calls have written data"

@@ -1,11 +1,12 @@
-"""Decides what happens to an incoming request before its handler runs (L11, H1, H4 and H7).
+"""Decides what happens to an incoming request before its handler runs.
 
 Depending on the signed transaction header and the route's options, the request joins its caller's transaction, runs as
-an ordinary request, or is rejected.
+an ordinary request, or is rejected. See rules L11, H1, H4 and H7 in docs/design/libraries.
 
 The caller may ask for a *hold*, in which the service keeps its database transaction open between calls. Later calls
 then carry a *ticket*, which names the process with the open connection (the *holder*) and the previous call (the
-*step*). Any other process forwards the call or asks the sender to resend it. A final OPTIONS request either prepares
+*step*). If a call reaches any other process, that process forwards it or asks the sender to resend it. A final OPTIONS
+*request either prepares
 the hold or *drops* it, which rolls it back.
 
 Holds also require admission control. If all of a server's threads were waiting for a row that a hold has locked, none
@@ -137,7 +138,8 @@ class Service:
     def check_key(self) -> None:
         """Raise ValueError if a route accepts transactions but no signing key is configured, except in test mode.
 
-        Call this when the application starts serving requests, because migrations and tests may load it without a key.
+        Call this when the application starts serving requests and no earlier, because migrations and tests may load the
+        application without a key.
         """
         routes = [self._default, *(route for _, _, route in self._routes)]
         takes_part = any(route.incoming in ("accept", "require") for route in routes)
@@ -244,7 +246,7 @@ class Service:
     def _verify(
         self, method: str, path: str, route: RouteEntry, arrival: Arrival
     ) -> tuple[TransactionHeader, Signature]:
-        """Verify the header and apply this service's timeout limit. Raise ValueError with the reason to reject it."""
+        """Verify the header and apply this service's timeout limit. Raise ValueError to reject the request."""
         now = milliseconds(time.time())
         header, signature = verify_request(method, arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
 
@@ -283,7 +285,7 @@ class Service:
 
 @dataclass
 class _Admission:
-    """Dispatches a verified request: without a hold, into a new or existing hold, or to another worker."""
+    """Decides whether a verified request runs without a hold, in a new or existing hold, or in another worker."""
 
     service: Service
     holder: Holder
@@ -346,7 +348,7 @@ class _Admission:
         return IncomingRequest(request, self.signature, self.expects_work, self.warn, self.holder, span)
 
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
-        """Admit a request that is prepared as soon as its handler returns.
+        """Admit a request whose work is prepared as soon as its handler returns.
 
         ``advice`` explains why there is no hold. It appears in the error if the run turns out to have a branch in the
         same database already.
@@ -492,6 +494,6 @@ class _Admission:
         return text_reply(429, problem, self.signature.sign_response("busy"))
 
     async def _read_body(self) -> bytes:
-        """Read the body. A server may reset a connection with unread data, so that the caller misses the reply."""
+        """Read the body, because unread data can make the server reset the connection and lose the reply."""
         body: bytes = await resolve(self.arrival.read_body())
         return body

@@ -90,9 +90,9 @@ class CallLog:
         if any(call.host == second.host and call.lost_response for call in others):
             return REPEATED
 
-        # No known call has used the database. That proves something only if the log covers the whole run: this is the
-        # caller, all other calls have finished, and the failing service called no others. If no other work could have
-        # opened the first branch either, this call must have been delivered twice.
+        # No known call has used the database. This is conclusive only if the log covers the whole run, meaning that
+        # this request is the caller, all other calls have finished, and the failing service called no others. If
+        # nothing else could have opened the existing branch, this call must have been delivered twice.
         sees_whole_run = in_caller and second.header.leaf and all(call.ended for call in others)
         if not sees_whole_run:
             return ""

@@ -79,7 +79,7 @@ class UnknownOutcomeError(Error):
 
 
 class AbortedError(Error):
-    """The cluster decided to abort. ``code`` is the reason, and ``participant`` is its source, if any."""
+    """The cluster decided to abort. ``code`` says why, and ``participant`` names any participant responsible."""
 
     def __init__(self, message: str, id: str | None = None, code: str = "", participant: str = "") -> None:
         super().__init__(message, id)

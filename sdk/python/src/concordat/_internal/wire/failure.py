@@ -28,7 +28,7 @@ SAME_DATABASE: Final = (
     "two services, or a service and the caller, use the same database, and they cannot share a database transaction, "
     f"even with a hold: {INDEPENDENT_CALLS}"
 )
-# For when it is unknown whether both calls went to the same service.
+# For two calls that may or may not have reached the same service.
 HOLD_OR_INDEPENDENT: Final = (
     "if both calls go to one service, set the hold option on the caller's transaction (hold=True); every service in "
     "the call chain must allow holds. If two services, or a service and the caller, use the same database, a hold does "

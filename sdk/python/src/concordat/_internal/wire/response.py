@@ -1,8 +1,8 @@
 """Formats and parses the Concordat-Receipts response header.
 
-In this header, a service tells its caller what became of a call's work. The main value is a count followed by the
-receipts of the prepared branches, or "none", or a failure. Optional parameters follow, separated by semicolons, as in
-``failed conflict deadlock;participant=orders``.
+In this header, a service tells its caller what became of a call's work. The main value is "none", a failure, or a count
+followed by the receipts of the prepared branches. Optional parameters follow, separated by semicolons, as in ``failed
+conflict deadlock;participant=orders``.
 """
 
 from __future__ import annotations
@@ -75,7 +75,8 @@ class ReceiptsHeader:
         tickets = parse_tickets(joined("hold"))
         reason = parse_reason(joined("reason"))
 
-        # A malformed list invalidates a success, but a reported failure must still take effect.
+        # A malformed list of tickets or reads invalidates a successful response, but a reported failure must still take
+        # effect.
         if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
             return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
 

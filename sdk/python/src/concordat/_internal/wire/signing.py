@@ -87,8 +87,8 @@ class TransactionHeader:
     timeout_ms: int
     lock_timeout_ms: int
     expires_ms: int  # Unix time, according to the caller's clock
-    # None unless services should keep their database transactions open between calls (holds). It then contains a token
-    # for each hold so far, and is empty on the first call.
+    # If the caller asked services to keep their database transactions open between calls (holds), this contains a
+    # ticket that identifies each hold so far, and is empty on the first call. Otherwise it is None.
     tickets: Tickets | None = None
     # Set in the request that ends a hold: "prepare" to prepare its work, or "drop" to roll it back.
     end: str = ""
@@ -141,7 +141,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
 
     header = _parse(signed)
 
-    # Also reject an expiry that is further away than the longest run and the clock skew can explain.
+    # Also reject an expiry time that is further in the future than the maximum timeout plus the allowed clock skew.
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "

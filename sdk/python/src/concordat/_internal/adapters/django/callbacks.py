@@ -50,7 +50,7 @@ class _RequestSettings:
 
 
 def with_request_settings(callback: Callback) -> Callback:
-    """Wrap a callback to run with the current language, time zone and URL configuration, as when rendering email."""
+    """Wrap a callback to run with the current language, time zone and URL configuration."""
     if not apps.ready:  # translations require the app registry
         return callback
     captured = _RequestSettings.current()

@@ -6,7 +6,7 @@ therefore uses that same wrapper, and swaps out only its driver connection and i
 
 - The wrapper *lends* its driver connection, including the session's settings, to the branch, and gets it back
   afterwards.
-- Inside a run, the wrapper exposes a second transaction state, whose connection turns transactions into savepoints.
+- Inside a run, the wrapper exposes a second transaction state, in which transactions become savepoints.
 - Other work on the thread, such as code in ``concordat.outside()``, sees the original state, and opens another
   connection if it needs one.
 
@@ -14,8 +14,8 @@ A lent connection is not tied to any thread. If the wrapper is closed during the
 branch continues, and closes the connection when it ends. If the branch is to stay open between calls (a *hold*), the
 loan is detached from the start, because the thread serves other requests in the meantime.
 
-Django's only hook for this is the ENGINE setting, which extensions need for themselves. The library instead adds a
-mixin to each wrapper's class.
+The only supported way to customize a wrapper is the ENGINE setting, but extensions need that setting for themselves.
+The library instead adds a mixin to each wrapper's class.
 """
 
 from __future__ import annotations
@@ -200,15 +200,17 @@ class _Mixin(_Backend):  # type: ignore[misc]
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
         self._last_request: Request | None = None  # the request that last used the session
-        # The SET statements that ran on the wrapper's own connection outside a run. Holds need to know about them.
+        # The SET statements that ran on the wrapper's own connection outside a run. They are tracked because later
+        # calls in a hold run on the first call's connection, whose settings may differ.
         self._session_changes = SessionChanges()
-        # While ``_connect_within`` is running, its limit on the wait for the pool, in seconds.
+        # While ``_connect_within`` is running, the pool checkout timeout in seconds.
         self._pool_wait: float | None = None
         self._rollback_hooks = RollbackHooks()
         self.execute_wrappers.insert(0, _guard)
 
     def ensure_connection(self) -> None:
-        # During a loan, outside work may open a second connection. The loan must not return in the middle of that.
+        # During a loan, outside work may open a second connection. Take the lock so that the lent connection is not
+        # returned while the second one is being opened.
         with self._loan_lock if self._loan and not current() else nullcontext():
             super().ensure_connection()
 
@@ -233,8 +235,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
         scheduler = request.join(database, lambda wait: _Loan(self, database, request, wait).lease)
         branch = scheduler.branch
 
-        # A later call in a hold gets the first call's connection. Once per call, apply the settings, such as a tenant,
-        # that this thread's own connection would have had. ``lease.pooled`` is the FirstSession that does this.
+        # A later call in a hold gets the first call's connection. Once per call, give it the settings that this
+        # thread's own connection would have had, such as a tenant. ``lease.pooled`` is the FirstSession that does this.
         if branch.held and branch not in request.storage:
             request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
@@ -347,8 +349,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
         For example, django-tenants remembers that it has set the search path, and does not set it again. After a
         switch, however, the wrapper may have a different connection, or the SET may have been rolled back. Backends
-        clear such caches in ``close``, so this method calls it while the connection is hidden and cannot really be
-        closed.
+        clear such caches in ``close``, so this method calls ``close``, after hiding the connection to keep it open.
         """
         request = current()
         if request is self._last_request:
@@ -464,7 +465,7 @@ class _Loan:
             wrapper._loan = None if request.hold else self
 
     def _give_back(self) -> None:
-        """Return the connection to its wrapper if the wrapper can take it, and close whichever one is left over."""
+        """Return the connection to its wrapper if the wrapper can take it, and close any surplus connection."""
         wrapper, spare = self._wrapper, self.lease.connection
 
         # Do not block. If the lock is taken, the wrapper is connecting, and may be waiting for this very connection to
@@ -472,7 +473,7 @@ class _Loan:
         if wrapper._loan_lock.acquire(blocking=False):
             try:
                 # If outside work has opened a second connection meanwhile, replace that one, but only if it is idle.
-                # That is certain only on the wrapper's own thread, with no transaction open.
+                # It is known to be idle only if this is the wrapper's own thread and no transaction is open.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
@@ -491,7 +492,7 @@ class _Loan:
         self._database.discard(self.lease.connection)
 
     def _note_loss(self) -> None:
-        """Prevent retries if the caller has lost its original connection. A retry would run without its settings."""
+        """Prevent retries if the caller has lost its original connection, and with it the session settings."""
         if self.lease.borrowed:
             self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
 
@@ -550,7 +551,7 @@ _aliases: dict[object, _Alias] = {}
 
 
 def _database(wrapper: _Mixin) -> _Alias:
-    # Some applications point an alias at the database of each tenant in turn. Each gets a branch of its own.
+    # Some applications point an alias at the database of each tenant in turn. Each database gets its own branch.
     key = wrapper.alias, *(wrapper.settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER"))
     database = _aliases.get(key) or _aliases.setdefault(key, _Alias(wrapper))
     database.settings = dict(wrapper.settings_dict)  # a password may have been renewed

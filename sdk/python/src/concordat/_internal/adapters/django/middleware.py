@@ -1,9 +1,9 @@
 """Django middleware that lets incoming requests join transactions.
 
 The middleware runs the view in the caller's transaction, prepares its database work, and adds the proof (the receipts)
-to the response headers. If the caller asked for a *hold*, the work instead stays open for further calls, which other
-worker processes forward to this one. The module also detects exceptions that Django turns into responses, so that a
-failed view's writes never commit.
+to the response headers. If the caller asked for a *hold*, the work instead stays open for further calls. If one of
+those calls reaches another worker process, it is forwarded to this one. The module also detects exceptions that Django
+turns into responses, so that a failed view's writes never commit.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Context = Callable[[], AbstractContextManager[None]]
 
 
 class Middleware:
-    """Lets the configured routes join their callers' transactions. Other routes reject them.
+    """Lets the configured routes join their callers' transactions. Other routes reject transactional calls.
 
     Configure it with the CONCORDAT_SERVICE setting, a dictionary of ``concordat.adapters.ServiceOptions``. Except in
     test mode, the server fails to start if the signing key is missing or a database is unsupported.
@@ -222,7 +222,7 @@ def _check_rest_framework() -> None:
 
 @functools.cache
 def _watch_rest_framework() -> None:
-    """Django REST framework handles exceptions inside its views, so Django does not see them."""
+    """Detect exceptions that Django REST framework handles inside its views, where Django cannot see them."""
     if not importlib.util.find_spec("rest_framework"):
         return
     view = importlib.import_module("rest_framework.views").APIView
@@ -275,7 +275,7 @@ def _delay_stop(request: HttpRequest, response: HttpResponseBase, callbacks_done
 def _finish(
     request: HttpRequest, incoming: IncomingRequest, response: HttpResponseBase, reply: Reply | None
 ) -> HttpResponseBase:
-    """Return the view's response with the receipts added or, if there is one, the library's ``reply`` instead."""
+    """Return the library's ``reply`` if there is one, and otherwise the view's response with the receipts added."""
     if reply:
         replacement = _response(request, reply)
         _after_close(replacement, response.close)  # the original response may have an open file

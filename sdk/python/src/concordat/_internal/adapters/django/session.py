@@ -6,7 +6,7 @@ before the middleware, and therefore on the thread's own connection. The second 
 connection, but run its queries on the held one, which still has the first call's tenant.
 
 To prevent that, SessionChanges records which settings are changed outside transactions. When a later call starts to use
-the held connection, FirstSession copies their values to it from the call's own connection.
+the held connection, FirstSession copies those settings from the call's own connection to the held one.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class FirstSession:
 
 
 def _listed_settings(held: Connection) -> list[str]:
-    """Return the session settings that, according to the database's administrator, stored functions may change."""
+    """Return the session settings that an administrator has listed as being changed by stored functions."""
     if not held.branch.tracks_settings:
         return []
     with held.branch.lock:

@@ -5,8 +5,8 @@ engine therefore returns a proxy for the same connection. In a *hold*, that conn
 calls to the service. Applications often set a tenant in pool listeners, so the library fires the pool's events for each
 checkout as if it were a real one.
 
-SQLAlchemy's events can observe a checkout but cannot replace it. The library therefore gives the pool a subclass, which
-relies on SQLAlchemy internals.
+SQLAlchemy's events can observe a checkout but cannot replace it. The library therefore replaces the pool's class with a
+subclass that relies on SQLAlchemy internals.
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ _DRIVERS: dict[str, Dialect] = {
 }
 
 
-# The time limit, in seconds, for the pool checkout that the library is currently making.
+# The time limit, in seconds, for the pool checkout that the library has in progress.
 _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
 
 
 def wrap(
     engine: EngineT, *, participant: str | None = None, strict: bool = False, delay_commit_listeners: bool | None = None
 ) -> EngineT:
-    """Make an engine participate in transactions, and return the same engine. Outside them, it works as before.
+    """Make an engine participate in transactions, and return it. Outside a transaction, it works as before.
 
     Args:
         engine: An Engine or AsyncEngine for PostgreSQL, MariaDB or MySQL. Test mode accepts other databases too.
@@ -151,8 +151,8 @@ class _Engine(Database):
     def may_route(self) -> bool:
         """Whether different checkouts may lead to different databases.
 
-        Multi-tenant applications achieve that with a NullPool, which connects anew for each checkout, and a ``creator``
-        function or ``do_connect`` listener that picks the tenant's database.
+        Multi-tenant applications route checkouts by using a NullPool, which opens a new connection each time. A
+        ``creator`` function or ``do_connect`` listener then picks the tenant's database.
         """
         pool = self.engine.pool
         if not isinstance(pool, NullPool) or not self.dialect.destination:
@@ -262,8 +262,8 @@ def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnect
     """Return a new proxy for the request's branch, acquiring the real connection on first use."""
     if database.may_route:
         # Each request may reach a different database, so it needs its own copy of what the library has cached. Within a
-        # request, all checkouts get the first connection. To make sure that a later checkout does not expect another
-        # database, open a trial connection, which ``lease`` compares with the first.
+        # request, all checkouts get the first connection. That would be wrong if the application had switched tenants
+        # in the meantime, so open a trial connection and let ``lease`` verify that it reaches the same database.
         database = (request.hold or request).storage.setdefault(database, copy.copy(database))
         if database._destination:
             try:
@@ -317,8 +317,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
 
-    # This is the hold's very first checkout, so the real pool has just called the listeners. Setting
-    # ``unrestorable_session`` makes a second call fail with that explanation.
+    # This is the hold's very first checkout, so the real pool has just called the listeners. If they expect a new
+    # connection each time, they cannot configure this one for a second call. Setting ``unrestorable_session`` makes
+    # that call fail with the message below.
     if begins_call and not branch.held:
         states[record] = _ListenerState.of(connection)
         if _configures_new_connections(pool):
@@ -345,8 +346,8 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     unrestorable = branch.unrestorable_session
     try:
         with nullcontext() if restores_settings else _keeping_user_variables(connection, begins_call):
-            # Run the checkin listeners with the context variables of the request that configured the session, because
-            # they may reset the tenant only if that request had one.
+            # Run the checkin listeners with the context variables of the request that configured the session, because a
+            # listener might skip its cleanup unless it finds a tenant in those variables.
             (state.variables.copy() if begins_call else copy_context()).run(check_in)
             pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
@@ -380,7 +381,7 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
         may_call_function = "( " in statement.outline
         if (statement.traits or may_call_function) and not statement.is_dml:
             sent[:] = [*(earlier for earlier in sent if earlier != call), call]
-            branch.changed_session = True  # do not reuse the connection: it would mislead the listeners again
+            branch.changed_session = True  # discard the connection later: its variables may be stale
 
     connection.on_statement = remember
     try:
@@ -434,7 +435,7 @@ class PooledConnection(Connection):
             self.after_commit()
 
     def rollback(self) -> None:
-        """Roll back the local transaction, and decide whether that counts against the calls made inside it.
+        """Roll back the local transaction, and record whether the calls made inside it must not commit.
 
         If the application calls a service that writes and then rolls back, the run must fail, because the service's
         write cannot be undone. A Scope records both facts, as ``has_remote_writes`` and ``rolled_back``. However,
@@ -445,8 +446,9 @@ class PooledConnection(Connection):
             super().rollback()
             return
 
-        # The session's transaction may have begun, and made calls, before it took this connection. Count the rollback
-        # in both scopes, but only if it discards writes. An explicit session.rollback() is recorded in sessions.py.
+        # The session's transaction may have begun, and made calls, before it took this connection. The session
+        # therefore has a scope of its own. Record the rollback in both scopes, but only if it discards writes. An
+        # explicit session.rollback() is recorded in sessions.py.
         transaction.scope.has_remote_writes |= self.session_scope.has_remote_writes
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote
@@ -455,7 +457,7 @@ class PooledConnection(Connection):
     def _close_special(self, transaction_reset: bool = False) -> None:
         """Close the proxy. SQLAlchemy calls this with ``transaction_reset`` if closing has caused a rollback.
 
-        As in ``rollback``, such an implicit rollback counts only if the transaction wrote.
+        As in ``rollback``, such an implicit rollback is recorded only if the transaction wrote.
         """
         if transaction_reset and self._rolled_back and self._rolled_back.scope:
             self._rolled_back.scope.rolled_back &= self._rolled_back.wrote

@@ -6,7 +6,7 @@ can still be rolled back until the *global* commit.
 A typical ``after_commit`` listener sends the events that the transaction collected in ``session.info``, and then clears
 them. By the time of the global commit, however, the session has expired its objects and may be serving another request.
 This module therefore saves the state that the listeners would have seen. It cannot save data stored outside the
-session, so the application must declare that its listeners use none.
+session, so the application must declare that its listeners keep all their data on the session.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _collected(session: Session) -> dict[str, Any]:
 
 
 def _stand_in(session: Session, collected: dict[str, Any]) -> Session:
-    """Return a substitute session for the listeners, because the original may be serving another request by then."""
+    """Return a substitute session for the deferred listeners, as the original may be reused before they run."""
     # Skip the subclass's __init__, which may require arguments. The attributes that it set are in ``collected``.
     stand_in = object.__new__(type(session))
     Session.__init__(stand_in, session.bind)
@@ -56,7 +56,7 @@ def _stand_in(session: Session, collected: dict[str, Any]) -> Session:
 
 
 class RollbackListeners:
-    """The rollback listeners of one session in one request. They run once if the run undoes its local commits."""
+    """A session's rollback listeners for one request, called once if the run rolls back after a local commit."""
 
     def __init__(self, request: Request, session: Session, own: Callable[[Session], None]) -> None:
         """``own`` is the library's own rollback listener, which must not be called again later."""
@@ -117,7 +117,7 @@ class CommitListeners:
         ``delay_commit_listeners=True``.
         """
         dispatch: Any = self._session.dispatch
-        # This is called once for each connection that commits. Skip it if another of the session's connections has
+        # This is called once for each connection that commits. Do nothing if another of the session's connections has
         # already done the swap, or if the connection is being used after its session has ended.
         if self._suspended is not None or not self._session.in_transaction():
             return
@@ -167,8 +167,8 @@ class CommitListeners:
         """Fail the run if the session's data changed after a local commit.
 
         Suppose a handler collects an event in ``session.info`` and commits, and then collects another and rolls back.
-        The first event is still there, because its listeners have been postponed. At the global commit, they would see
-        a mixture that the library cannot separate.
+        The first event is still there, because its listeners have been postponed. At the global commit, the listeners
+        would see both events, and the library cannot tell which one was committed.
         """
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.state.forbid(
@@ -179,7 +179,8 @@ class CommitListeners:
     def detach(self) -> None:
         """Move the collected data to a stand-in session, and reset the real one for its next user.
 
-        The listeners have not cleared that data yet, so the session's next commit would otherwise send it.
+        The listeners have not cleared that data yet, so the session's next commit would otherwise send this request's
+        events.
         """
         if not self._at_commits or self._at_commits[-1] == self._initial:
             return

@@ -143,14 +143,14 @@ def _note_end(session: Session, transaction: SessionTransaction) -> None:
     tracked.connections = []
 
     # Unless a savepoint was rolled back, its outcome depends on its parent. If SQLAlchemy began the parent
-    # automatically, tracking starts here.
+    # automatically, the parent may not be tracked yet.
     if transaction.parent and outcome is not _State.ROLLED_BACK:
         parent = _tracked.setdefault(transaction.parent, _Transaction())
         parent.callbacks += callbacks
         parent.connections += connections
         return
 
-    # If the transaction was still OPEN, its outcome is unknown, and no callback matches.
+    # If the transaction was still OPEN, its outcome is unknown, so no callback runs.
     for callback in callbacks:
         if callback.runs_after is outcome:
             callback.function()

@@ -36,7 +36,8 @@ class _Sessions:
 
     def __init__(self, request: Request) -> None:
         self.request = request
-        # The sessions that have begun a transaction in this request, each with its postponed commit listeners.
+        # The sessions that have begun a transaction in this request, each with the application's after_commit
+        # listeners, which are postponed until the global commit.
         self.begun: dict[Session, CommitListeners] = {}
         # The objects that were flushed. The value is True for an insert, and False for an update.
         self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()
@@ -44,7 +45,7 @@ class _Sessions:
         # In test mode, the test's own connections on which ``join_test`` has set a savepoint.
         self._test_connections: set[Connection] = set()
 
-        # Run ``check`` before the prepare. Afterwards, a caller runs ``end``, and a service ``_detach_listeners``.
+        # Run ``check`` before the prepare. Afterwards, run ``end`` in a caller, or ``_detach_listeners`` in a service.
         request.state.before_vote.append(self.check)
         request.after_run.append(self.end)
         request.after_response.append(self._detach_listeners)
@@ -86,7 +87,8 @@ class _Sessions:
                     query(connection.connection, "ROLLBACK TO SAVEPOINT concordat_run")
                 query(connection.connection, "RELEASE SAVEPOINT concordat_run")
 
-        # Only a test's connections can still do I/O here, because the branches have released theirs.
+        # SQLAlchemy needs a greenlet for I/O on an async connection. Only the test's connections need checking, because
+        # the branches have already released theirs.
         if any(connection.dialect.is_async for connection in self._test_connections):
             await util.greenlet_spawn(reset)
         else:
@@ -156,9 +158,9 @@ def _note_end(session: Session, transaction: SessionTransaction) -> None:
         listeners.restore()  # in case the commit failed on another of the session's connections
 
     if (request := current()) and (scope := _sessions(request).scopes.pop(transaction, None)):
-        # The transaction has ended without a commit. After an explicit begin(), that counts as a rollback. A
-        # transaction that SQLAlchemy began automatically usually ends this way, when its session is closed, so it
-        # counts only if it wrote. PooledConnection.rollback handles that case.
+        # The transaction has ended without a commit. After an explicit begin(), that counts as a rollback. But a
+        # transaction that SQLAlchemy began automatically routinely ends this way when its session is closed, so it
+        # counts as a rollback only if it wrote data. PooledConnection.rollback handles that case.
         scope.rolled_back |= transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
         scope.close()
 

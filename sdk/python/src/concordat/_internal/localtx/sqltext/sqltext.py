@@ -94,7 +94,8 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
             _read_mysql(result, tokens, outline)
 
     # To keep an advisory lock until the global commit, the library acquires it a second time before the application
-    # unlocks it. If one string does both, there is no chance to do so, and the "session-lock" trait rejects it.
+    # unlocks it. That is impossible if a single SQL string both locks and unlocks, so the string gets the
+    # "session-lock" trait and is rejected.
     if {"advisory-lock", "advisory-unlock"} <= result.traits:
         result.traits.add("session-lock")
     result.is_plain_read &= not result.traits
@@ -169,7 +170,7 @@ def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None
 
 
 def _read_command(result: Statement, tokens: list[Token]) -> bool:
-    """If the tokens start with a command for settings or notifications, record its traits and return True."""
+    """If the tokens start with a setting or notification command, record its traits and return True."""
     verb = tokens[0].keyword
     if verb in ("notify", "listen", "unlisten"):
         result.traits.add("notify")

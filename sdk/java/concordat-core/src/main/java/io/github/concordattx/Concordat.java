@@ -83,7 +83,8 @@ public final class Concordat {
      * Returns whether this thread must neither read nor populate a shared cache. There are two cases:
      *
      * <ul>
-     *   <li>The thread may see uncommitted data, written either by its own request or by an earlier call that a service
+     *   <li>The thread may see uncommitted data, written either by its own request or by an earlier call whose branch a
+     * service
      *       still holds open.
      *   <li>The transaction is serializable, and only reads that reach a database are checked for conflicts.
      * </ul>
@@ -139,9 +140,9 @@ public final class Concordat {
      * They do not run if the outcome remains unknown or the process exits. Put work that must not be lost in a
      * database-backed job queue; see docs/guides/job-queues.md.
      *
-     * <p>Outside a run, the callback waits for this thread's Spring transaction and runs in its {@code afterCompletion}
-     * phase, where writes need {@code REQUIRES_NEW}. Without a Spring transaction, the callback runs immediately, even
-     * inside a plain JDBC transaction. With plain JDBC, call this method after you commit.
+     * <p>Outside a run, the callback runs in the {@code afterCompletion} phase of this thread's Spring transaction,
+     * where writes need {@code REQUIRES_NEW}. Without a Spring transaction, the callback runs immediately, even inside
+     * a plain JDBC transaction. With plain JDBC, call this method after you commit.
      */
     public static void afterCommit(Runnable callback) {
         if (!addCallback(Effects.Trigger.COMMIT, only(Outcome.COMMIT, callback))) {

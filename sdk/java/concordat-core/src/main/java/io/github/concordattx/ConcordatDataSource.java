@@ -20,7 +20,8 @@ import javax.sql.DataSource;
  * wrapper behaves like the pool. Create one wrapper per pool.
  *
  * <p>Wrap the pool itself, underneath any data source that routes statements or selects a tenant. If the library does
- * not recognize the class as a pool, its first use in a run fails unless you enable {@link #withPlainPool}.
+ * not recognize the wrapped class as a pool, the wrapper's first use in a run fails unless you enable
+ * {@link #withPlainPool}.
  */
 public final class ConcordatDataSource implements DataSource {
     final Pool pool;
@@ -30,7 +31,7 @@ public final class ConcordatDataSource implements DataSource {
      * Wraps the pool of a database that is registered as a single participant.
      *
      * @throws IllegalArgumentException if the pool's URL names an unsupported database, such as H2 or Oracle, or if the
-     *     pool is managed by JTA, such as Atomikos, or Agroal in Quarkus or WildFly
+     *     pool is managed by JTA (for example, an Atomikos pool, or an Agroal pool in Quarkus or WildFly)
      */
     public ConcordatDataSource(DataSource pool) {
         this(new Pool(checkSupported(Objects.requireNonNull(pool, "pool")), null, false), false);

@@ -21,7 +21,7 @@ public final class OpenTelemetryTracing implements Tracing {
         this.instance = instance;
     }
 
-    /** Returns tracing that uses the given OpenTelemetry instance instead of the global one. */
+    /** Returns a {@link Tracing} that uses the given OpenTelemetry instance instead of the global one. */
     public static Tracing of(OpenTelemetry instance) {
         Objects.requireNonNull(instance, "instance");
         return new OpenTelemetryTracing(() -> instance);
@@ -91,7 +91,7 @@ public final class OpenTelemetryTracing implements Tracing {
 
     private static final class Getter implements TextMapGetter<Transport.Headers> {
         @Override
-        @SuppressWarnings("deprecation") // Older versions of the API require it.
+        @SuppressWarnings("deprecation") // Older versions of the API require this method.
         public Iterable<String> keys(Transport.Headers headers) {
             return List.of();
         }

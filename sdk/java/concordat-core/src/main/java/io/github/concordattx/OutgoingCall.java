@@ -46,8 +46,8 @@ public final class OutgoingCall implements AutoCloseable {
 
     /**
      * Begins a call, or returns null outside a run and in {@link TestMode}. If the result is null, remove any
-     * transaction header that the application copied from an incoming request. Otherwise the service would prepare work
-     * that is never committed.
+     * transaction header that the application copied from an incoming request. If that header were forwarded, the
+     * service would prepare work that is never committed.
      *
      * @throws ConcordatException if the run can no longer commit, or the request has ended
      */
@@ -58,8 +58,8 @@ public final class OutgoingCall implements AutoCloseable {
 
     /**
      * Returns a transaction header value for adapters that cannot guarantee that the request goes through
-     * {@link #send}. If the request bypasses that method, the header prevents the service from committing on its own,
-     * and the unfinished call fails the run.
+     * {@link #send}. If the request bypasses that method, the header still prevents the service from committing on its
+     * own, and the run fails because the call was never completed.
      */
     public String fallbackHeader(String method) {
         return call.fallbackHeader(method);

@@ -10,8 +10,9 @@ import java.util.Objects;
  *
  * @param incoming whether the route joins incoming transactions
  * @param isolation the isolation level in the service's own databases. Only a SERIALIZABLE route can join a
- *     serializable transaction. Requests without a transaction keep their usual level, so in PostgreSQL, first move all
- *     code that writes the route's tables to SERIALIZABLE. See {@link Transaction#isolation}
+ *     serializable transaction. Requests without a transaction keep their usual level. PostgreSQL enforces
+ *     serializability only among SERIALIZABLE transactions, so before you choose that level, make sure that all code
+ *     that writes to the route's tables uses it. See {@link Transaction#isolation}
  * @param maxTimeout the longest time for which a caller can make the route hold locks, from 1 ms to 60 s
  * @param independent whether a request may share a database with other branches of its transaction, for example when
  *     two services use the same database. This is equivalent to calling {@link Concordat#independentCalls} at the start

@@ -89,9 +89,9 @@ public final class Service {
     }
 
     /**
-     * Handles a caller's request to prepare or roll back a hold, and does nothing for other requests. The request is
-     * authorized by its signature. Call this method before security and CORS middleware, which often reject OPTIONS
-     * requests such as this one.
+     * Handles a caller's request to prepare or roll back a hold, and does nothing for other requests. The caller sends
+     * a signed OPTIONS request, which needs no other authorization. Call this method before security and CORS
+     * middleware, which often reject OPTIONS requests.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      *
@@ -151,7 +151,7 @@ public final class Service {
         }
 
         /**
-         * Sets whether the service is tested in {@link TestMode}. It then needs no key, and a route that requires a
+         * Sets whether the service runs in {@link TestMode}. It then needs no key, and a route that requires a
          * transaction also serves requests without one. The default is false.
          */
         public Builder testMode(boolean on) {

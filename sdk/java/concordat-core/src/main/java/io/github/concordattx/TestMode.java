@@ -15,7 +15,7 @@ import java.util.concurrent.CopyOnWriteArrayList;
  * differences from production.
  */
 public final class TestMode {
-    /** A payload of a committed transaction. */
+    /** A payload from a committed transaction. */
     public record Payload(String participant, String json) {}
 
     private final List<Payload> payloads = new CopyOnWriteArrayList<>();

@@ -110,8 +110,9 @@ public final class Transaction {
     }
 
     /**
-     * Names this kind of transaction in the console and in traces. The client also tracks which names tend to deadlock,
-     * and shortens their lock timeouts. The default name is the function's location in the source code.
+     * Names this kind of transaction in the console and in traces. The client also uses the name to track which
+     * transactions tend to deadlock, and shortens their lock timeouts. The default name is the function's location in
+     * the source code.
      */
     public Transaction name(String name) {
         Objects.requireNonNull(name, "name");
@@ -157,7 +158,7 @@ public final class Transaction {
 
     /**
      * Allows the function to call a service more than once. Each service keeps its database transaction open between
-     * calls, so later calls see earlier writes and are isolated like a single local transaction.
+     * calls, so later calls see earlier writes and the calls have the isolation of a single database transaction.
      *
      * <p>For each service, this costs one extra request and occupies a connection until the commit. Concurrent calls
      * run one at a time.
@@ -179,8 +180,8 @@ public final class Transaction {
     /**
      * Allows a run that used only one wrapped pool to commit directly, skipping the prepare and the cluster. This is
      * about twice as fast. A run still uses two-phase commit if it started a call, added a payload, is serializable, or
-     * has a chosen {@link #id}. {@link Result#onePhase} reports which protocol was used. The option is off by default,
-     * and is ignored for nested functions and in test mode.
+     * has an explicit {@link #id}. {@link Result#onePhase} reports which protocol was used. The option is off by
+     * default, and is ignored for nested functions and in test mode.
      *
      * <p>A one-phase commit is an ordinary database commit, of which the cluster keeps no record. As a result:
      *

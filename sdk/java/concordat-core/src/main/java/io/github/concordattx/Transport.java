@@ -11,9 +11,9 @@ import java.util.function.BiPredicate;
 /**
  * Sends the HTTP requests of one {@link OutgoingCall} through the application's client.
  *
- * <p>A transport must be able to resend its body, because the library follows redirects and repeats a request until it
- * reaches the replica that holds the transaction. If the call begins a hold, the library also keeps the transport to
- * send an OPTIONS request at the end of the run, possibly from another thread.
+ * <p>A transport must be able to resend the request body, because the library follows redirects and repeats a request
+ * until it reaches the replica that holds the transaction. If the call begins a hold, the library also keeps the
+ * transport to send an OPTIONS request at the end of the run, possibly from another thread.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  *
@@ -21,7 +21,10 @@ import java.util.function.BiPredicate;
  */
 @FunctionalInterface
 public interface Transport<R> {
-    /** Sends one request and waits for the response. Do not follow redirects, or their receipts will be lost. */
+    /**
+     * Sends one request and waits for the response. Do not follow redirects, or the receipts in the redirect responses
+     * will be lost.
+     */
     Response<R> send(Message message) throws IOException;
 
     /** Returns whether the library should follow redirects on the application's behalf. */

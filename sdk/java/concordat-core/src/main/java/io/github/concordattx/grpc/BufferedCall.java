@@ -25,7 +25,8 @@ final class BufferedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServ
     }
 
     /**
-     * Checks the context, because the call object reports a cancellation or deadline only after the handler returns.
+     * Returns whether the call has been cancelled. This checks the gRPC context, because the call object reports a
+     * cancellation or deadline only after the handler returns.
      */
     static boolean isCancelledNow() {
         return Context.current().isCancelled();

@@ -55,7 +55,10 @@ final class CallInterceptor implements ClientInterceptor {
         };
     }
 
-    /** Strips any copied transaction header, which would make the service prepare work that is never committed. */
+    /**
+     * Strips any transaction header that the application copied from an incoming request. The header would make the
+     * service prepare work that is never committed.
+     */
     private static <Q, R> ClientCall<Q, R> withoutTransaction(ClientCall<Q, R> call) {
         return new ForwardingClientCall.SimpleForwardingClientCall<>(call) {
             @Override

@@ -52,14 +52,15 @@ public final class ConcordatGrpc {
     }
 
     /**
-     * Returns an interceptor that joins callers' transactions. Add it last so that it runs first. It then sees the
-     * status to which other interceptors map an exception, and requests that end a hold bypass those interceptors.
+     * Returns an interceptor that joins callers' transactions. Add it last so that it runs first. In that position, it
+     * sees the final status even if another interceptor converts an exception to a status. Requests that end a hold
+     * also bypass the other interceptors.
      *
      * <p>A handler must respond before it returns. Its work is prepared if the status is OK, and rolled back after any
      * other status or an exception. The interceptor itself fails a call with:
      *
      * <ul>
-     *   <li>ABORTED if the handler succeeded despite a conflict or a second call.
+     *   <li>ABORTED if the handler succeeded despite a conflict or an attempt to open a second branch in one database.
      *   <li>INTERNAL if the handler succeeded, but its work cannot commit for another reason.
      *   <li>PERMISSION_DENIED if the service refuses the transaction.
      *   <li>INVALID_ARGUMENT if the route requires a transaction and the call carries none.

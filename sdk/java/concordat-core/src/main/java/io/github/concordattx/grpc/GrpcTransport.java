@@ -40,7 +40,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     private final Context.CancellableContext context = Context.current().withCancellation();
 
     /**
-     * The application's binary metadata. The library handles only text headers, so this is added to each request here.
+     * The application's binary metadata. The library handles only text headers, so this class adds the binary ones to
+     * each request.
      */
     private final Metadata binaryHeaders = new Metadata();
 
@@ -109,7 +110,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         headers.put(Wire.FIRST_METHOD, Wire.path(method));
 
         Outcome<?> ended = exchange(context.fork(), Wire.END_OF_HOLD, Wire.Empty.MESSAGE, headers, ofRun);
-        // A channel that was shut down is reported only through this status.
+        // If the channel has been shut down, gRPC returns UNAVAILABLE instead of throwing an exception.
         if (ended.status.getCode() == Status.Code.UNAVAILABLE) {
             throw new IOException(ended.status.asException());
         }
@@ -117,8 +118,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     }
 
     /**
-     * Makes a call and runs its callbacks on this thread, as a blocking stub does. The channel's executor may have no
-     * other thread available.
+     * Makes a call and runs its callbacks on this thread, as a blocking stub does, because the channel's executor may
+     * have no other thread available.
      */
     private <A, B> Outcome<B> exchange(
             Context scope, MethodDescriptor<A, B> target, A message, Metadata headers, Deadline deadline)
@@ -171,7 +172,10 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
             messages++;
         }
 
-        /** Requires exactly one message. Otherwise the stub reports a failure, so the receipts must not count. */
+        /**
+         * Fails the call unless exactly one message arrived. The stub would report such a call as failed, so the
+         * library must not accept its receipts.
+         */
         @Override
         public void onClose(Status status, Metadata trailers) {
             Status checked = status.isOk() && messages != 1

@@ -51,13 +51,13 @@ final class ServiceInterceptor implements ServerInterceptor {
             return new ServerCall.Listener<>() {};
         }
 
-        call.request(2); // The handler reports a second message as an error.
+        call.request(2); // Ask for two messages, so that the handler can reject an unexpected second one.
         return new InTransaction<>(route, call, headers, next);
     }
 
     /**
-     * Serves that method. {@link Service#endHold} delivers every response, including a success, by throwing
-     * {@code Answered}. It returns normally only if the header does not ask to end a hold.
+     * Handles a request to prepare or roll back a hold. {@link Service#endHold} delivers every response, including a
+     * success, by throwing {@code Answered}. It returns normally only if the header does not ask to end a hold.
      */
     private static <Q> ServerCall.Listener<Q> endHold(
             Service service, ServerCall<Q, Wire.Empty> call, Metadata headers) {

@@ -115,7 +115,7 @@ public final class ConcordatHttpClient extends HttpClient {
      * Returns a client that does not follow redirects.
      *
      * @param newConnection whether to avoid the pooled connections, because they keep reaching the wrong replica. The
-     *     JDK offers no way to do that except using another client
+     *     JDK offers no way to do that except by using another client
      */
     synchronized HttpClient withoutRedirects(boolean newConnection) {
         // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.

@@ -24,7 +24,7 @@ import java.util.concurrent.atomic.AtomicReference;
 import java.util.stream.Stream;
 
 /**
- * Sends the requests of one call of a {@link ConcordatHttpClient}.
+ * Sends the HTTP requests for a single call made through a {@link ConcordatHttpClient}.
  *
  * <p>One call can take several requests, because the library follows redirects and resends the call until it reaches
  * the replica that holds the run's open branch. The request body must therefore be repeatable, and only the final
@@ -32,8 +32,8 @@ import java.util.stream.Stream;
  */
 final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
     /**
-     * Bodies known to exceed this many bytes are republished for each request instead of being buffered. The client
-     * detects a republished body that falls short of its declared length.
+     * Bodies known to exceed this many bytes are not buffered, but read again from their publisher for each request. If
+     * the publisher cannot repeat the body, the HTTP client detects that it is shorter than its declared length.
      */
     private static final long MAX_BUFFERED = 16 << 20;
 

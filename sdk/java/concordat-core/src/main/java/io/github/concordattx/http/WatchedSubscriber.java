@@ -8,9 +8,9 @@ import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Flow;
 
 /**
- * Reports errors in a response body to the call that received it. With a streaming body handler, such an error occurs
- * after the library has accepted the service's receipts. The application then considers the call failed, so the library
- * must prevent the service's writes from committing.
+ * Notifies the {@link OutgoingCall} of any error that occurs while its response body is being read. With a streaming
+ * body handler, such an error occurs after the library has accepted the service's receipts. The application then
+ * considers the call failed, so the library must prevent the service's writes from committing.
  */
 final class WatchedSubscriber<T> implements BodySubscriber<T> {
     private final BodySubscriber<T> target;
@@ -50,7 +50,7 @@ final class WatchedSubscriber<T> implements BodySubscriber<T> {
 
     @Override
     public void onError(Throwable error) {
-        // The client also signals an error when the application closes the body early.
+        // Ignore the error that the client signals when the application deliberately closes the body early.
         if (!cancelled) {
             call.bodyFailed(error);
         }

@@ -50,8 +50,8 @@ public final class ConcordatFilter implements Filter {
 
     /**
      * Returns a filter to install ahead of security, CORS and CSRF filters, which might reject the signed OPTIONS
-     * request that ends a hold. It answers that request without running a handler, and passes all other requests down
-     * the chain.
+     * request that ends a hold. The returned filter answers that request without running a handler, and passes all
+     * other requests down the chain.
      *
      * @param routes the same function that you pass to the constructor
      */
@@ -144,7 +144,8 @@ public final class ConcordatFilter implements Filter {
             return;
         }
 
-        // The first filter has hidden the header, so this one would run the handler outside the transaction.
+        // If the filter is installed twice, the first instance hides the transaction header, so the second would run
+        // the handler outside the transaction.
         if (request.getAttribute(RESPONSE) != null) {
             throw failRun("ConcordatFilter is installed twice. Remove one");
         }
@@ -185,7 +186,7 @@ public final class ConcordatFilter implements Filter {
         buffered.release(buffered.getStatus());
     }
 
-    /** Calls {@link Service#stop}, which still needs the pools. Close them only after the container has stopped. */
+    /** Calls {@link Service#stop}, which uses the connection pools. Keep them open until the container has stopped. */
     @Override
     public void destroy() {
         service.stop();

@@ -33,7 +33,7 @@ import org.springframework.core.env.Environment;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.util.StringUtils;
 
-/** Makes data sources, transaction managers, caches, HTTP clients, Dubbo and the servlet container take part in transactions. */
+/** Integrates Concordat with data sources, transaction managers, caches, HTTP clients, Dubbo and servlets. */
 @AutoConfiguration
 @ConditionalOnProperty(name = "concordat.enabled", havingValue = "true", matchIfMissing = true)
 @EnableConfigurationProperties(ConcordatProperties.class)
@@ -100,7 +100,10 @@ public final class ConcordatAutoConfiguration {
         return Concordat::guard;
     }
 
-    /** Adds the guard to the application's own TaskDecorator. Spring Boot 3 ignores all decorators if there are two. */
+    /**
+     * Adds {@code Concordat.guard} to the application's own TaskDecorator. Registering a second decorator would not
+     * work, because Spring Boot 3 would then ignore both.
+     */
     @Bean
     static BeanPostProcessor concordatTaskDecoratorPostProcessor(ConfigurableListableBeanFactory beans) {
         return new BeanPostProcessor() {

@@ -76,7 +76,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     /**
      * Returns the filter for a client with a custom connector. You must disable redirects in that connector first. The
-     * library cannot verify this, and the run would commit without any work that a service did before redirecting.
+     * library cannot verify this. If the connector does follow a redirect, the run commits without the work that the
+     * service did before redirecting.
      */
     public static ConcordatExchangeFilter forConnectorWithoutRedirects() {
         return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW);
@@ -100,12 +101,13 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     /**
      * Returns whether this thread is in a run, or is executing a task that a run started without propagating the
-     * transaction, such as an {@code @Async} method. The calls of such a task must fail no matter which thread sends
-     * them.
+     * transaction, such as an {@code @Async} method. Calls from such a task would escape the transaction, so they must
+     * fail no matter which thread sends them.
      */
     private static boolean worksForRun() {
         try {
-            // The scope is not used. Beginning one returns null outside a run, and throws in such a task.
+            // begin() is only a probe: it returns null outside a run, and throws in a task that lacks its run's
+            // context.
             return LocalScope.begin() != null;
         } catch (ConcordatException.NoTransaction guarded) {
             return true;
@@ -151,11 +153,11 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Reports errors in the response body to the call. The receipts have been accepted by then, so the service's writes
-     * would otherwise commit although the application saw the call fail.
+     * Notifies the call if reading the response body fails. The receipts have been accepted by then, so the service's
+     * writes would otherwise commit although the application saw the call fail.
      *
-     * <p>Only the first subscription counts. WebClient subscribes again to release the body, and an error is normal
-     * then.
+     * <p>Only the first subscription counts. WebClient subscribes again to release the body, and errors in that second
+     * subscription are expected.
      */
     private static ClientResponse watch(ClientResponse response, OutgoingCall call) {
         AtomicBoolean subscribed = new AtomicBoolean();

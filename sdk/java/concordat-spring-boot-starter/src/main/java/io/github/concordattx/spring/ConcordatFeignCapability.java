@@ -41,15 +41,15 @@ public final class ConcordatFeignCapability implements Capability {
         };
     }
 
-    /** Rejects a transactional call before it is sent if a circuit breaker has moved it to another thread. */
+    /** Prevents a transactional call from being sent if a circuit breaker has moved it off the run's thread. */
     @Override
     public InvocationHandlerFactory enrich(InvocationHandlerFactory factory) {
         return (target, methods) -> new FeignThreadCheck(factory, target, methods);
     }
 
     /**
-     * Reports errors in a streamed body to the call. The receipts have been accepted by then, so the service's writes
-     * would otherwise commit although the application saw the call fail.
+     * Notifies the call if reading a streamed body fails. The receipts have been accepted by then, so the service's
+     * writes would otherwise commit although the application saw the call fail.
      */
     private static feign.Response watch(feign.Response response, OutgoingCall call, String method) throws IOException {
         feign.Response.Body body = response.body();
@@ -105,7 +105,8 @@ public final class ConcordatFeignCapability implements Capability {
         public Response<feign.Response> send(Message message) throws IOException {
             Map<String, Collection<String>> headers = new LinkedHashMap<>(message.headers());
 
-            // The pooled connections keep reaching the wrong replica. Closing them lets the load balancer choose again.
+            // The library asks for a new connection when pooled connections keep reaching the wrong replica. Closing
+            // them lets the load balancer choose again.
             if (message.newConnection()) {
                 headers.put("Connection", List.of("close"));
             }

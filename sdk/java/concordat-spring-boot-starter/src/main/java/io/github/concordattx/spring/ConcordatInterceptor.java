@@ -22,8 +22,9 @@ import org.springframework.web.client.RestTemplate;
  * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
  * that the service has already done. The client's request factory therefore must not follow redirects itself.
  *
- * <p>Beans and clients from Spring Boot's builders take part automatically. Add this interceptor yourself if you create
- * a client some other way, if you replace such a builder's request factory, or if a service responds with redirects.
+ * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. Add this
+ * interceptor yourself if you create a client some other way, if you replace such a builder's request factory, or if a
+ * service responds with redirects.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
     /** The request attribute that holds the {@link FirstCall}. */
@@ -51,8 +52,8 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
 
     /**
      * Returns the interceptor for a client with a custom request factory. You must disable redirects in that factory
-     * first. The library cannot verify this, and the run would commit without any work that a service did before
-     * redirecting.
+     * first. The library cannot verify that you have done so. If the factory follows a redirect, the run commits
+     * without the work that the service did before redirecting.
      *
      * <p>Add this as the last interceptor, because it may resend requests. Like any interceptor, it makes the client
      * buffer request bodies.
@@ -62,8 +63,8 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Adds only an initializer to a Spring Boot client, because an interceptor would make it buffer bodies even outside
-     * a run. The request factory does the rest; see {@link #switchInRun}.
+     * Adds the request initializer to a Spring Boot client. Adding an interceptor would make the client buffer bodies
+     * even outside a run, so the request factory applies the interceptor instead; see {@link #switchInRun}.
      */
     @SuppressWarnings({"deprecation", "removal"})
     static void addTo(Object client) {

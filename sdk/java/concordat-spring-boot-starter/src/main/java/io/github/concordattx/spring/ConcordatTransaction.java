@@ -15,9 +15,9 @@ import java.lang.annotation.Target;
  * services that it calls, and rolls back on any exception, including checked exceptions. On a class, the annotation
  * applies to all methods.
  *
- * <p>The method may be {@code @Transactional} and may call such methods, but a transaction must not be started from
- * inside a {@code @Transactional} method. To choose the transaction id, inject {@link Concordat} instead. String
- * attributes may contain {@code ${placeholders}}. Invalid options cause a startup failure.
+ * <p>The method may be {@code @Transactional} and may call such methods, but a Concordat transaction must not be
+ * started from inside a {@code @Transactional} method. To choose the transaction id, inject {@link Concordat} instead.
+ * String attributes may contain {@code ${placeholders}}. Invalid options cause a startup failure.
  */
 @Documented
 @Inherited
@@ -27,7 +27,9 @@ public @interface ConcordatTransaction {
     /** The transaction's {@link Transaction#name name}. Defaults to the class and method name. */
     String name() default "";
 
-    /** The time limit per run, at most 60 s. A run that cannot be retried waits 25% to 50% of this for a lock. */
+    /**
+     * The time limit per run, at most 60 s. If a run cannot be retried, its lock timeout is 25% to 50% of this limit.
+     */
     String timeout() default "10s";
 
     /** The total time limit, including retries. Raise it too if you set a timeout of more than 30 s. */

@@ -46,8 +46,8 @@ final class FeignThreadCheck implements InvocationHandler {
             return unchecked.invoke(proxy, method, args);
         }
         if (!Concordat.inTransaction()) {
-            // Called only for its check: it throws in a task that a run started without propagating the transaction,
-            // such as an @Async method.
+            // The result is not needed. This call throws if a run started the current task, such as an @Async method,
+            // without propagating the transaction to it.
             OutgoingCall.begin();
             return unchecked.invoke(proxy, method, args);
         }

@@ -45,8 +45,8 @@ final class HttpClientConfiguration {
     static final boolean WEB_CLIENT = ClassPath.has("org.springframework.web.reactive.function.client.WebClient");
 
     /**
-     * Spring Boot's connector builder type. It is null without WebFlux, and in Spring Boot 3.4, whose
-     * {@code WebClient.Builder} is therefore treated like any bean with a custom connector.
+     * Spring Boot's connector builder type. It is null if WebFlux is absent. It is also null in Spring Boot 3.4, so
+     * that version's {@code WebClient.Builder} is treated like any other bean with a custom connector.
      */
     private static final Class<?> CONNECTOR_BUILDER =
             WEB_CLIENT ? bootType("http.client.reactive.ClientHttpConnectorBuilder") : null;
@@ -112,8 +112,8 @@ final class HttpClientConfiguration {
     }
 
     /**
-     * Wraps Spring Boot's builders of request factories and connectors. Calls in a run need a variant that does not
-     * follow redirects, because a redirect response can carry receipts.
+     * Wraps Spring Boot's request factory builders and connector builders. Inside a run, the HTTP client must not
+     * follow redirects automatically, because any receipts in the redirect response would be lost.
      */
     @Bean
     static BeanPostProcessor concordatTransports(ConfigurableListableBeanFactory beans) {
@@ -143,8 +143,8 @@ final class HttpClientConfiguration {
     }
 
     /**
-     * Proxies a builder so that each factory or connector that it builds has a <em>twin</em>, which has the same
-     * settings except that redirects are disabled.
+     * Proxies a builder so that it builds a <em>twin</em> for each factory or connector. The twin has the same
+     * settings, except that redirects are disabled.
      *
      * @param combine merges the two into a single factory or connector that uses the twin inside a run
      */

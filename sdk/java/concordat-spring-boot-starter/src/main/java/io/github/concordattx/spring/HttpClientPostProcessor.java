@@ -49,7 +49,7 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
         }
     }
 
-    /** Registers this post-processor early, so that it also sees clients that other post-processors depend on. */
+    /** Any PriorityOrdered post-processor is registered early, so it sees clients that later post-processors use. */
     @Override
     public int getOrder() {
         return LOWEST_PRECEDENCE;
@@ -78,7 +78,7 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
                         .anyMatch(excluded::contains);
     }
 
-    /** Excludes a Feign client or HTTP interface by running its methods, which send the requests, as outside work. */
+    /** Excludes a Feign client or HTTP interface by running each of its methods as outside work. */
     private static Object excludeInterface(Object bean, String name) {
         Assert.state(
                 Proxy.isProxyClass(bean.getClass()),
@@ -101,7 +101,7 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
         return factory.getProxy(bean.getClass().getClassLoader());
     }
 
-    /** Checks that each excluded name exists. A typo would send the signed header to a third-party server. */
+    /** Checks that each excluded name exists. With a typo, a client would send the signed header to a third party. */
     @Override
     public void afterSingletonsInstantiated() {
         for (String name : excluded) {

@@ -42,8 +42,8 @@ final class OutsideHttpRequest extends HttpRequestWrapper implements ClientHttpR
 
     @Override
     public ClientHttpResponse execute() throws IOException {
-        // An interceptor may have moved a transactional call to this thread. Keep its header, or the service would
-        // commit on its own.
+        // Although this thread has no run, an interceptor may have handed it a call that belongs to one. Such a call
+        // must keep its header, or the service would commit on its own.
         if (!ConcordatInterceptor.takesPart(request)) {
             SpringHeaders.removeCopiedTransaction(request.getHeaders());
         }

@@ -32,7 +32,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
      * initializer is inherited by clients derived with {@code mutate()}.
      */
     private static final ClientHttpRequestInitializer EXCLUDED = request -> {};
-    /** Marks a client that this class has adapted, and whose request factory therefore is not Spring Boot's. */
+    /** Marks a client that this class has adapted, to distinguish it from one built by Spring Boot. */
     private static final ClientHttpRequestInitializer OWN_FACTORY = request -> {};
 
     /** Spring Cloud's load-balancing interceptor type, or null if it is not on the class path. */
@@ -101,7 +101,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         initializers.add(EXCLUDED);
     }
 
-    /** Returns false for excluded clients, and for Spring Boot's, whose request factory includes the interceptor. */
+    /** Returns false if the client is excluded, or if Spring Boot built it and it already has the interceptor. */
     private static boolean needsInterceptor(List<ClientHttpRequestInitializer> initializers) {
         boolean isFromBoot =
                 initializers.contains(ConcordatInterceptor.BEGIN_CALL) && !initializers.contains(OWN_FACTORY);
@@ -161,7 +161,8 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     /**
-     * A {@code RestClient} does not expose its factory, so build a copy with the interceptor and use it inside runs.
+     * Builds a copy of the client with the interceptor, for use inside runs. The request factory cannot be wrapped
+     * instead, because {@code RestClient} does not expose it.
      */
     private static RestClient adapt(RestClient client) {
         if (client instanceof BeanProxies.Intercepted || !needsInterceptor(initializers(client.mutate()))) {

@@ -29,7 +29,9 @@ final class RestTransport implements Transport<ClientHttpResponse> {
      */
     volatile boolean wantsRedirects;
 
-    /** Tells the same wrapper to avoid pooled connections, because they keep reaching the wrong replica. */
+    /**
+     * Tells the request factory's wrapper to avoid pooled connections, because they keep reaching the wrong replica.
+     */
     volatile boolean newConnection;
 
     private final HttpRequest original;

@@ -8,8 +8,8 @@ import org.springframework.util.function.SingletonSupplier;
  * A request factory or connector built by Spring Boot, plus the copies that transactional calls need.
  *
  * <p>One copy has redirects disabled, because the library must read the receipts in a redirect response. Spare copies
- * provide new connections, for when a load balancer keeps routing the pooled connections to a replica that does not
- * have the run's hold.
+ * provide new connections. They are needed because a call must reach the replica that has the run's hold, and a load
+ * balancer may have routed the pooled connections to other replicas.
  *
  * @param <T> the type of the factory or connector
  */

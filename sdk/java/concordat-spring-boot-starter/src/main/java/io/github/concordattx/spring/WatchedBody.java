@@ -11,7 +11,7 @@ import java.io.InputStream;
  * Wraps a response body, and reports read errors and truncation to its {@link OutgoingCall}.
  *
  * <p>By the time the application reads the body, the library has already accepted the service's receipts. If reading
- * fails, the application considers the call failed, so the service's writes must not commit.
+ * fails, however, the application considers the call failed, so the service's writes must not commit.
  */
 final class WatchedBody extends InputStream {
     private final InputStream body;

@@ -23,8 +23,8 @@ final class WebClientBeans implements HttpClientPostProcessor.Adapter {
         }
         if (bean instanceof WebClient client && client.mutate() != null && needsFilter(client.mutate())) {
             // Put the filter first, so that a load-balancing filter chooses a replica again whenever the library
-            // resends a call. The client's connector is unknown and may follow redirects, so services are told not to
-            // send any.
+            // resends a call. The client's connector is unknown and might follow a redirect, losing the receipts in
+            // that response, so services are told not to redirect.
             return client.mutate()
                     .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW)))
                     .build();

@@ -44,7 +44,7 @@ final class WebClientTransport implements Transport<ClientResponse> {
     enum RedirectPolicy {
         /**
          * The initial value for a client from Spring Boot's builder. If the policy is still unknown when the response
-         * arrives, the application has replaced the connector, and the filter cannot rule out that receipts were lost.
+         * arrives, the application has replaced the connector, and the filter cannot tell whether receipts were lost.
          */
         UNKNOWN,
         /** The connector is not under the starter's control, so the service is told to fail rather than redirect. */
@@ -128,8 +128,8 @@ final class WebClientTransport implements Transport<ClientResponse> {
                 .contextWrite(empty -> empty.putAll(context).put(WebClientTransport.class, this))
                 .block(timeout);
 
-        // The library uses the two functions only for a response that the application will not receive. The first reads
-        // the body for an error message, and the second releases the connection.
+        // The library calls the two lambdas below only for a response that the application will not receive. The first
+        // reads the body for an error message, and the second releases the connection.
         return new Response<>(
                 response,
                 response.statusCode().value(),

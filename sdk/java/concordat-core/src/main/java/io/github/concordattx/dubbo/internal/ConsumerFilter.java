@@ -30,7 +30,7 @@ import org.apache.dubbo.rpc.support.RpcUtils;
  * Enlists a Dubbo reference's calls in the current thread's run.
  *
  * <p>Each call passes through this filter twice. Before the Dubbo cluster selects a provider, the filter begins the
- * {@link OutgoingCall}, which may contact several providers to find the provider that holds the run's open branch.
+ * {@link OutgoingCall}, which may contact several providers to find the one that holds the run's open branch.
  * After the selection, the filter records each request in {@link Tries}.
  */
 @Activate(group = CommonConstants.CONSUMER, order = Integer.MAX_VALUE)
@@ -70,7 +70,9 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         }
     }
 
-    /** Calls an in-JVM provider. Like any bean, it runs on this thread and shares its request and transactions. */
+    /**
+     * Calls an in-JVM provider. Like any bean, it runs on this thread and shares the thread's request and transactions.
+     */
     private static Result callInJvm(Invoker<?> next, Invocation invocation) {
         if (Concordat.inTransaction() && next.getUrl().getParameter(Constants.ASYNC_KEY, false)) {
             throw refuse(next.getUrl(), invocation, "with async=true, a provider in this JVM runs on another thread");
@@ -121,7 +123,9 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         }
     }
 
-    /** Builds the exception and also fails the run, because a mock or the failsafe strategy may swallow it. */
+    /**
+     * Builds the exception and also fails the run, because a mock or the failsafe strategy may swallow the exception.
+     */
     static RpcException refuse(URL url, Invocation invocation, String reason) {
         String message = Wire.path(url, invocation) + " cannot take part in a transaction: " + reason
                 + ". Make it an ordinary call. If its work may commit independently, wrap the call in"

@@ -86,8 +86,9 @@ final class DubboTransport implements Transport<Supplier<Result>> {
     }
 
     /**
-     * Selects another provider after one was busy or was not the holder. A sticky or consistenthash load balancer would
-     * keep choosing the same provider, so this uses round-robin over the providers that the routers allow.
+     * Selects another provider when the previous one was busy or was not the holder. A sticky or consistenthash load
+     * balancer would keep choosing the same provider, so this uses round-robin over the providers that the routers
+     * allow.
      */
     private Invoker<?> nextProvider(ClusterInvoker<?> cluster, Invocation invocation) {
         List<? extends Invoker<?>> providers = cluster.getDirectory().list(invocation).stream()
@@ -98,7 +99,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
 
     /**
      * Asks the holder to prepare or roll back. The request uses Dubbo's built-in echo method, which runs no application
-     * code. It goes directly to the provider, which may already have unregistered in order to shut down.
+     * code. It goes directly to the holder, because a provider that is shutting down may no longer be in the registry.
      */
     private Response<Supplier<Result>> endHold(Message message) throws IOException {
         Tries.Try first = latest;
@@ -126,7 +127,10 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         }
     }
 
-    /** Copies an invocation for a new request. Dubbo may still be encoding the previous one if it timed out. */
+    /**
+     * Copies an invocation for a new request. The original cannot be reused, because Dubbo may still be encoding it
+     * after a timeout.
+     */
     private static RpcInvocation copy(Invocation of, String method, Class<?>[] types, Object[] arguments) {
         return new RpcInvocation(
                 of.getTargetServiceUniqueName(),
@@ -149,7 +153,8 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             attachments.putIfAbsent(Wire.OF_REQUEST.contains(lowerCase) ? lowerCase : name, values.get(0));
         });
 
-        // Name the signing application, so that a provider can detect a header forwarded by one without the library.
+        // Record which application signed the header. If an application without the library forwards the header, the
+        // next provider can then detect the mismatch.
         if (attachments.get(CommonConstants.REMOTE_APPLICATION_KEY) instanceof String application) {
             attachments.put(Wire.SENDER, application);
         }

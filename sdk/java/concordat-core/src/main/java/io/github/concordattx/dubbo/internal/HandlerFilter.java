@@ -31,7 +31,8 @@ public final class HandlerFilter implements Filter {
             return call.runHandler(handler, invocation);
         }
 
-        // This call carries none. Joining with empty headers only checks whether its route requires a transaction.
+        // This call has no transaction. Joining with empty headers only checks whether its route requires a
+        // transaction.
         URL url = handler.getUrl();
         Settings.Provider provider = settings.provider;
         if (provider != null && !Wire.isInJvm(url) && !Wire.belongsToDubbo(url, invocation)) {

@@ -23,7 +23,7 @@ final class ProviderCall {
 
     /** The joined request, until it finishes. At most one of {@code incoming} and {@code answer} is set. */
     private volatile IncomingRequest incoming;
-    /** The library's reply, once the request has finished or was answered without running the service method. */
+    /** The library's reply, once the request has finished or been answered without running the service method. */
     private volatile IncomingRequest.Reply answer;
 
     ProviderCall(Settings.Provider provider, String transaction, Invocation invocation) {
@@ -35,7 +35,7 @@ final class ProviderCall {
         };
     }
 
-    /** Serves the caller's request to prepare or roll back its hold, which corresponds to OPTIONS in HTTP. */
+    /** Serves the caller's request to prepare or roll back its hold. Over HTTP, this is an OPTIONS request. */
     void endHold() {
         try {
             provider.service().endHold(null, "OPTIONS", headers);

@@ -106,8 +106,8 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
 
     /**
      * A result that reveals its exception only to listeners, as an asynchronous result does. If a result fails
-     * synchronously, the Triple server sends the exception without the attachments, so the caller could neither detect
-     * a conflict nor locate a hold.
+     * synchronously, the Triple server sends the exception without the attachments, which the caller needs in order to
+     * detect a conflict or locate a hold.
      */
     @SuppressWarnings("serial")
     private static final class TripleResult extends AsyncRpcResult {

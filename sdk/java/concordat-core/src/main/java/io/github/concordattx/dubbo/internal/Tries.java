@@ -41,7 +41,7 @@ final class Tries {
 
         /**
          * Records the response and removes its receipts. If this application is itself serving a call, Dubbo would
-         * otherwise copy them over the receipts in its own response.
+         * otherwise copy them into the application's response, overwriting the receipts there.
          */
         private void receive(Result response) {
             if (response.getObjectAttachments().remove(Wire.RECEIPTS) instanceof String value) {
@@ -92,12 +92,12 @@ final class Tries {
         });
     }
 
-    /** Returns null if no request was sent. */
+    /** Returns the last try, or null if no request was sent. */
     Try last() {
         return all.isEmpty() ? null : all.get(all.size() - 1);
     }
 
-    /** Returns whether an earlier try also succeeded, so the application may rely on work that will not commit. */
+    /** Returns whether an earlier try succeeded. If so, the application may rely on work that will not commit. */
     boolean haveSeveralResults() {
         return all.stream().filter(attempt -> attempt != last()).anyMatch(attempt -> attempt.succeeded);
     }

@@ -41,7 +41,7 @@ public final class Branch {
      * states.
      *
      * <p>The state does not say whether the branch still has its connection; see {@link Branch#isOpen}. A timeout or a
-     * rollback can take the connection away, and leaves the state unchanged, because the request still needs to know
+     * rollback can release the connection without changing the state, because the request still needs to know
      * how far the branch got.
      */
     public enum State {
@@ -99,7 +99,7 @@ public final class Branch {
     private boolean mayHaveQueried;
     /** Whether the application allowed the run to have other branches in this database, at the risk of lost updates. */
     private boolean independent;
-    /** The first failure of the run that happened in this database, or null. */
+    /** The run's first failure in this database, or null. */
     private Failure ownFailure;
 
     /** Whether an earlier call in the same hold began the database transaction. */
@@ -334,7 +334,10 @@ public final class Branch {
         }
     }
 
-    /** Uses a connection that the application opened before the run. It may be in a transaction only in test mode. */
+    /**
+     * Uses a connection that the application opened before the run. Except in test mode, it must not have an open
+     * transaction.
+     */
     public void borrow(Connection lent, boolean inTransaction) throws SQLException {
         attach(lent, inTransaction);
         dialect.borrowed = true;
@@ -661,8 +664,9 @@ public final class Branch {
     }
 
     /**
-     * Runs two last queries, if needed, before the connection returns to the pool: whether a later write could lose an
-     * update (see {@link #mayHaveProtectedRead}), and the participant's name for a failure report.
+     * Runs up to two final queries before the connection returns to the pool. One checks whether a later write could
+     * lose an update (see {@link #mayHaveProtectedRead}). The other fetches the participant's name for a failure
+     * report.
      */
     private void inspectEndedBranch() throws SQLException {
         if (mayHaveProtectedRead()) {
@@ -678,8 +682,8 @@ public final class Branch {
      * prevents lost updates.
      *
      * <p>That protection ends with the branch. Suppose that this call reads a balance of 10, and the caller's next call
-     * writes 11 in a new branch. The database would not notice a concurrent update between the two. The response
-     * therefore reports the read, even if it is an error such as 404, so that the caller can reject the write (L3).
+     * writes 11 in a new branch. The database would not notice a concurrent update between the two. Every response,
+     * even an error such as 404, therefore reports the read, so that the caller can reject the write (L3).
      */
     private boolean mayHaveProtectedRead() {
         if (run.terms.serializable()) {
@@ -695,7 +699,10 @@ public final class Branch {
         return leavesOnlyReads && levelMayProtect && runGoesOn && callerMayActOnIt && !independent;
     }
 
-    /** Asks the driver directly, because the library's statements bypass the pool and the pool misses their errors. */
+    /**
+     * Returns whether the physical connection is closed. This asks the driver directly, because the library's
+     * statements bypass the pool, which therefore never sees their errors.
+     */
     private static boolean isLost(Connection connection) throws SQLException {
         return connection.unwrap(Connection.class).isClosed();
     }

@@ -21,8 +21,8 @@ import java.util.regex.Pattern;
  * Issues the database-specific SQL for one branch on one connection. Other classes never check which database is in
  * use; they ask the dialect about specific behaviors instead.
  *
- * <p>The methods cover the branch's lifecycle, and the savepoints and settings with which the application's own (local)
- * transactions are emulated. Much of the SQL calls stored routines that Concordat installs in the database. A dialect
+ * <p>The methods cover the branch's lifecycle, as well as the savepoints and settings that emulate the application's
+ * own (local) transactions. Much of the SQL calls stored routines that Concordat installs in the database. A dialect
  * may defer its SQL and send it with a later statement, to save round trips.
  */
 public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
@@ -109,17 +109,17 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return product == Product.MYSQL ? Syntax.MYSQL : Syntax.POSTGRES;
     }
 
-    /** Returns whether a failed statement fails the whole transaction. Otherwise the database undoes only that statement. */
+    /** Returns whether a failed statement aborts the whole transaction, rather than being undone on its own. */
     public final boolean abortsAtFailure() {
         return product == Product.POSTGRES;
     }
 
-    /** Returns whether a rollback also undoes changes of the session's settings. */
+    /** Returns whether a rollback also undoes changes to session settings. */
     public final boolean rollsBackSettings() {
         return product == Product.POSTGRES;
     }
 
-    /** Returns whether a rollback to a savepoint releases the row locks that were taken since. */
+    /** Returns whether a rollback to a savepoint releases the row locks acquired after that savepoint. */
     final boolean rollsBackRowLocks() {
         return product == Product.POSTGRES;
     }
@@ -193,7 +193,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     void restoreSession() throws SQLException {}
 
-    /** Rolls back an unprepared branch. This always contacts the server, which {@link OnePhase} relies on. */
+    /** Rolls back an unprepared branch. {@link OnePhase} relies on this method always contacting the server. */
     abstract void rollback() throws SQLException;
 
     /** Commits or rolls back the prepared branch. */
@@ -242,8 +242,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     // Application statements
 
     /**
-     * Sends any SQL that must precede a statement. For a {@link BeginCarrier}, it may leave the SQL that begins the
-     * branch to {@link #execute}.
+     * Sends any SQL that must precede a statement. If the statement is a {@link BeginCarrier}, the SQL that begins the
+     * branch may be deferred, so that {@link #execute} can send both in one round trip.
      */
     public abstract void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException;
 
@@ -315,11 +315,12 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns a function that asks the database whether anything has been written since this call. The SQL text alone
-     * cannot show that, because a SELECT may call a function that writes.
+     * Returns a function that asks the database whether anything has been written since the function was created. The
+     * SQL text alone cannot show that, because a SELECT may call a function that writes.
      *
-     * <p>Set a savepoint next. PostgreSQL tracks writes per savepoint, so the function is valid only while that
-     * savepoint is the outermost one, not counting the savepoints at the start of a hold's calls.
+     * <p>Set a savepoint immediately after calling this method. PostgreSQL tracks writes per savepoint, so the function
+     * is valid only while that savepoint is the outermost one, not counting the savepoints at the start of a hold's
+     * calls.
      */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -350,10 +351,13 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return () -> {};
     }
 
-    /** Like {@link #suspendLocalSettings}, inside a savepoint that will be rolled back. It needs no round trip. */
+    /**
+     * Like {@link #suspendLocalSettings}, but for use inside a savepoint that will be rolled back. The rollback
+     * restores the values, so no round trip is needed to save them.
+     */
     public void hideLocalSettings() {}
 
-    /** Returns the value of a setting that {@link SqlText} has named, or null if it cannot be read. */
+    /** Returns the value of a setting named in a {@link SqlText}, or null if it cannot be read. */
     public String setting(String name) throws SQLException {
         return name.equals(SqlText.CATALOG) ? connection.getCatalog() : null;
     }
@@ -480,7 +484,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     /**
      * Executes library SQL in one round trip, and returns the cells of all result sets. It bypasses the pool's filters,
-     * which are meant for application SQL. Druid's firewall, for example, would flag it as SQL injection.
+     * which are meant for application SQL. Druid's firewall, for example, would flag the library's statements as SQL
+     * injection.
      */
     public static List<String> run(Connection pooled, String... statements) throws SQLException {
         try (Statement statement = pooled.unwrap(Connection.class).createStatement()) {
@@ -494,7 +499,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         List<String> cells = new ArrayList<>();
         boolean rows = firstHasRows;
 
-        // In PostgreSQL, the result of a CALL looks like the end of all results.
+        // In PostgreSQL, the result of a CALL looks like the end of all results, so read at least one result per
+        // statement.
         for (int n = 0; n < statements || rows || executed.getUpdateCount() >= 0; n++) {
             if (rows) {
                 ResultSet result = executed.getResultSet();

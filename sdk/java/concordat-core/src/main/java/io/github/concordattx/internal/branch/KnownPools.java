@@ -106,15 +106,15 @@ public final class KnownPools {
         return isAgroalUnderJta || implementation(pool).startsWith("com.atomikos.");
     }
 
-    /** Returns whether the pool may run the application's code at each checkout, which could set a tenant. */
+    /** Returns whether the pool may run application code on each checkout, for example to set a tenant. */
     static boolean hasCheckoutHooks(DataSource pool) {
         return HOOK_GETTERS.stream().anyMatch(getter -> isApplicationHook(get(pool, getter)));
     }
 
     /**
-     * Returns whether statements joined into one SQL string behave as they would separately. This is true of HikariCP,
-     * which has no filters that inspect SQL, with pgjdbc, which splits the string again. Three driver settings break
-     * it:
+     * Returns whether statements joined into one SQL string behave as they would separately. This is true when HikariCP
+     * is used with pgjdbc: the pool has no filters that inspect SQL, and the driver splits the string back into
+     * statements. Three driver settings are exceptions:
      *
      * <ul>
      *   <li>With autosave, one failure rolls back all the statements.

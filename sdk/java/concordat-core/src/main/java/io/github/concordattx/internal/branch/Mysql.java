@@ -17,8 +17,9 @@ import java.util.Set;
  * PREPARE.
  *
  * <p>A branch that only read can usually skip the prepare. Because a SELECT may call a function that writes, this class
- * confirms that by comparing the session's write counters (Handler_write and related status variables). The library's
- * queries specify their own limit, so that the session's sql_select_limit cannot hide their results.
+ * verifies that nothing was written by comparing the session's write counters (Handler_write and related status
+ * variables). The library's queries specify their own row limit, so that the session's sql_select_limit cannot hide
+ * their results.
  *
  * <p>Some queries use executable comments to serve both databases: only MariaDB executes a comment marked {@code M!},
  * and only MySQL executes one marked {@code !80000}.
@@ -92,7 +93,8 @@ final class Mysql extends Dialect {
         }
         run("XA START " + xid());
         if (state.isHeldCall() || state.terms.serializable()) {
-            // Without this call, rolling back the first local transaction would release its read locks and snapshot.
+            // InnoDB joins a transaction only when a table is first used, and a rollback to an earlier savepoint
+            // releases all its read locks and its snapshot. To prevent that, hold_branch uses a table now.
             run(call("hold_branch", ""));
         }
     }
@@ -141,8 +143,8 @@ final class Mysql extends Dialect {
     }
 
     /**
-     * Checks a variable that was set before XA START. With transactionReplay, the MariaDB driver replays the
-     * transaction in a new session, where that variable is unset.
+     * Returns whether the connection still has the session that began the branch. With transactionReplay, the MariaDB
+     * driver can replay the transaction in a new session, which lacks the variable that was set before XA START.
      */
     @Override
     boolean hasFirstSession() {
@@ -239,7 +241,8 @@ final class Mysql extends Dialect {
     }
 
     /**
-     * After a socket timeout in the driver, the server keeps executing the statement and holding locks until killed.
+     * Returns the statement that kills the branch's session. After a socket timeout in the driver, the server would
+     * otherwise keep executing the application's statement and holding its locks.
      */
     @Override
     String killStatement() {

@@ -48,8 +48,8 @@ public final class OnePhase {
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
         // Nothing is prepared here, but this flag makes the caller notify the cluster if the run fails. After a
-        // failover, a database refuses branches until the cluster has checked it, and the notification alerts the
-        // cluster (F3).
+        // failover, a database refuses branches until the cluster has checked it, and the notification tells the
+        // cluster that a check may be needed (F3).
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;
@@ -72,9 +72,9 @@ public final class OnePhase {
             branch.failOwn(e);
             branch.rollback();
 
-            // Some errors state that the transaction was rolled back. Any other error must be of a kind that cannot
-            // occur after a commit, and the rollback above must have succeeded, because a crashing server can send any
-            // SQLSTATE.
+            // The rollback is certain if the error itself reports one. Otherwise, two conditions must hold: the error
+            // is of a kind that cannot occur after a commit, and the rollback above succeeded. The second condition is
+            // needed because a crashing server can send any SQLSTATE.
             boolean confirmed = (branch.rolledBack && !dialect.canFollowCommit(e)) || dialect.reportsRollback(e);
             return isAboutThisCommit && confirmed ? Outcome.NO_COMMIT : new Outcome(false, e);
         } catch (RuntimeException ofDriver) {

@@ -45,8 +45,8 @@ public final class Pool {
      */
     volatile boolean knownWithoutReplay;
     /**
-     * Whether an administrator has listed settings that the database's functions change, in the table
-     * concordat.setting. Every branch must then save and restore those settings. This flag is never reset.
+     * Whether the table concordat.setting has any entries. An administrator uses it to list the settings that stored
+     * functions may change, and every branch must then save and restore those settings. This flag is never reset.
      */
     volatile boolean listsSettings;
     /**
@@ -85,7 +85,7 @@ public final class Pool {
 
     /**
      * Copies the auto-commit mode from the wrapper that acquired the branch's connection. If a pool is wrapped twice,
-     * this wrapper may never have seen one of its connections.
+     * this wrapper may never have seen a connection from which to read the mode.
      */
     public void inheritAutoCommit(Pool other) {
         autoCommit = other.autoCommit;
@@ -112,7 +112,7 @@ public final class Pool {
 
     /**
      * Returns whether a connection must be returned on the thread that acquired it. An unknown data source or an
-     * application's pool hook may rely on that.
+     * application's pool hook may keep thread-local state.
      */
     public boolean mayDependOnThread() {
         return !known || KnownPools.hasCheckoutHooks(dataSource);

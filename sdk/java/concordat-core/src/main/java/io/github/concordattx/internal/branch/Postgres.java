@@ -42,8 +42,9 @@ final class Postgres extends Dialect {
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
     /**
-     * The SQLSTATE that begin_branch raises if an administrator has listed settings that the database's functions
-     * change. The branch must then begin again, and record their values first with remember_settings.
+     * The SQLSTATE with which begin_branch asks the library to track settings. An administrator can list the settings
+     * that stored functions change. If the database has such a list, the branch must begin again, this time calling
+     * remember_settings first to record their values.
      */
     private static final String LISTS_SETTINGS = "YC006";
 
@@ -76,10 +77,10 @@ final class Postgres extends Dialect {
      */
     private SQLException carrierError;
 
-    /** Whether the branch may have been prepared without passing the serializability check that follows. */
+    /** Whether the branch may be prepared but has not yet passed its serializability check. */
     private boolean awaitsValidation;
 
-    /** Whether an INSERT, UPDATE or DELETE has succeeded, so that the branch counts as a writer without a query. */
+    /** Whether an INSERT, UPDATE or DELETE has succeeded, in which case the branch is assumed to have written. */
     private boolean changedRows;
     /**
      * Whether settings must be saved and restored around local transactions. Most branches change no settings and avoid
@@ -289,8 +290,8 @@ final class Postgres extends Dialect {
         }
         keepLocks(text); // If this queries the database, it also sends the opening statements.
 
-        // Normally, send the queued SQL now. Leave it for execute() only if the statement can share its round trip, and
-        // a branch has already begun successfully on this pool at this isolation level.
+        // Normally, send the queued SQL now. Leave it for execute() only if it can share a round trip with the
+        // application's statement, and a branch has already begun successfully on this pool at this isolation level.
         boolean canDeferBegin = pendingBegin != null && pool.provenLevels.contains(pendingBegin.isolation);
         if (!mayCarryBegin || !canDeferBegin || text.changesSettings()) {
             flush();
@@ -305,7 +306,7 @@ final class Postgres extends Dialect {
 
         try {
             return sendBegin(takePending(), (statements, begin) -> {
-                // A space after the last semicolon would shift the position in the statement's errors.
+                // A space after the last semicolon would shift the error positions that PostgreSQL reports.
                 String prefix = String.join("; ", statements) + ";";
                 PreparedStatement combined = carrier.combiner().prepareAfter(prefix, BEGIN_PARAMETERS);
                 bindBegin(combined, begin);
@@ -560,15 +561,18 @@ final class Postgres extends Dialect {
         return sendBegin(then, trip);
     }
 
-    /** Also checks the message: an application function could raise the same SQLSTATE, and must not run twice. */
+    /**
+     * Returns whether begin_branch has asked for settings tracking. The message is checked too, because an application
+     * function could raise the same SQLSTATE, and the retry would then run that function twice.
+     */
     private static boolean asksForSettings(SQLException error) {
         return LISTS_SETTINGS.equals(error.getSQLState()) && error.getMessage().contains("settings to compare");
     }
 
     /**
      * Sends the opening statements with bind parameters. Most branches then use identical SQL, which the driver can
-     * keep prepared to save parsing. The driver's usual settings decide whether it does, so connection poolers still
-     * work.
+     * keep prepared to save parsing. Whether the driver prepares it on the server depends on the driver's usual
+     * settings, so this remains compatible with connection poolers.
      */
     private List<String> runBegin(List<String> statements, Begin begin) throws SQLException {
         String text = String.join("; ", statements);

@@ -14,8 +14,8 @@ import java.sql.SQLException;
  */
 public final class Prepare {
     /**
-     * How many milliseconds after its timeout a branch's marker is kept if a service is polling for the outcome. The
-     * marker is the only evidence that the branch committed.
+     * How long a branch's marker is kept after the run's timeout, in milliseconds, if a service is polling for the
+     * outcome. The marker is the only evidence that the branch committed.
      */
     public static final long MARKER_LIFE = 60_000;
 

@@ -61,7 +61,7 @@ public record SqlText(
         TRANSACTION_LOCK,
         /** Is a query that calls only harmless built-in functions. */
         PLAIN,
-        /** Is anything other than such a query. */
+        /** Is any statement that is not {@link #PLAIN}. */
         NOT_PLAIN
     }
 
@@ -106,7 +106,7 @@ public record SqlText(
         return has(Form.ROW_CHANGE) && !has(Form.OTHER_COMMAND);
     }
 
-    /** Returns whether the SQL may change whether the session's later transactions are read-only. */
+    /** Returns whether the SQL may change the session's default access mode (read-only or read-write). */
     public boolean mayChangeReadOnlyDefault() {
         return sessionSettings.contains("default_transaction_read_only")
                 || sessionSettings.contains(UNKNOWN)

@@ -12,8 +12,8 @@ import java.util.Map;
 
 /**
  * Implements a branch in test mode as an ordinary transaction, or as a savepoint inside the test's transaction. It uses
- * only portable JDBC, so it cannot ask the database whether a statement wrote, and a SET LOCAL stays in effect until
- * the run ends.
+ * only portable JDBC, so it cannot ask the database whether a statement wrote. For the same reason, a SET LOCAL stays
+ * in effect until the run ends.
  */
 final class TestModeDialect extends Dialect {
     private final boolean inTestTransaction;

@@ -15,7 +15,7 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 
 /**
- * Runs transactions against a real cluster, as opposed to {@link TestModeCoordinator}. Transaction functions go through
+ * Runs transactions against a real cluster, unlike {@link TestModeCoordinator}. Transaction functions go through
  * {@link Retry}, while transactions that consist only of payloads are sent to the cluster directly.
  */
 public final class ClusterCoordinator implements Coordinator {

@@ -8,13 +8,13 @@ import java.util.concurrent.ThreadLocalRandom;
 /**
  * Chooses the lock timeout for each of a client's runs.
  *
- * <p>Two needs compete. To acquire a heavily contended row, a run must stay in the database's lock queue, which calls
- * for a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly calls
- * for a short timeout.
+ * <p>The choice is a trade-off. To acquire a heavily contended row, a run must stay in the database's lock queue, which
+ * calls for a long timeout. But no database can detect a deadlock that spans two databases, and breaking one quickly
+ * calls for a short timeout.
  *
  * <p>Runs therefore start with a long timeout. If it expires, transactions with the same name are suspected of
- * deadlocking, and for the next 10 s they time out quickly and retry. Random jitter lets one side of a deadlock
- * survive.
+ * deadlocking, and for the next 10 s they time out quickly and retry. Random jitter makes one side of a deadlock time
+ * out first, so that the other can proceed.
  */
 final class LockTimeouts {
     /** How long a name remains suspected of deadlocking, in milliseconds. */

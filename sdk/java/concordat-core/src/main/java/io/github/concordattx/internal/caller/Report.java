@@ -59,7 +59,7 @@ final class Report {
         set(cancelled ? "CANCELED" : kind, "", true);
     }
 
-    /** Records a run that the library or the cluster failed, and whether the cluster still needs to be told. */
+    /** Records a failure raised by the library or the cluster, and whether the cluster still needs to be told. */
     void runFailed(Request request, ConcordatException error) {
         if (error instanceof ConcordatException.Aborted aborted) {
             // The cluster decided to abort, so it already has a record of the transaction.

@@ -30,7 +30,7 @@ import java.util.concurrent.ThreadLocalRandom;
  */
 final class Retry {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
-    /** How often to retry after a SecondCall error, which means that a run opened two branches in one database. */
+    /** The retry limit for SecondCall errors, which occur when a run opens two branches in one database. */
     private static final int MAX_REPEATED_CALLS = 3;
 
     private final ClusterClient cluster;
@@ -106,7 +106,7 @@ final class Retry {
             }
 
             // The failure is transient. A lock timeout suggests a deadlock across databases, so later runs may be given
-            // a shorter one.
+            // a shorter lock timeout to break such deadlocks sooner.
             if (request.run.failure() != null && request.run.failure().kind() == Failure.Kind.LOCK_TIMEOUT) {
                 lockTimeouts.timedOut(options.name(), lockTimeout);
             }

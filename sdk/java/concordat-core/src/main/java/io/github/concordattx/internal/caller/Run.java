@@ -22,10 +22,10 @@ import java.util.stream.Stream;
 /**
  * Executes a transaction function once, and then commits or rolls back its work.
  *
- * <p>Two requests of the cluster's API end a run. <em>Submit</em> passes the receipts of the prepared branches and asks
- * the cluster to commit. <em>Release</em> tells the cluster that the caller has given up, so that the branches can be
- * rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not roll
- * back until the cluster confirms an abort. A successful one-phase commit needs neither request.
+ * <p>The cluster's API has two requests that end a run. <em>Submit</em> passes the receipts of the prepared branches
+ * and asks the cluster to commit. <em>Release</em> tells the cluster that the caller has given up, so that the branches
+ * can be rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not
+ * roll back until the cluster confirms an abort. A successful one-phase commit needs neither request.
  */
 final class Run {
     /**
@@ -45,7 +45,7 @@ final class Run {
     }
 
     private final ClusterClient cluster;
-    /** The cluster's status from before the run began, including its leader and log position. */
+    /** The cluster's status as fetched before the run began, including its leader and log position. */
     private final ClusterClient.Status status;
 
     private final Request request;
@@ -235,8 +235,9 @@ final class Run {
     }
 
     /**
-     * Returns whether the Submit must identify this run. Receipts always belong to a specific run. A chosen id needs
-     * the run too, because another caller could submit the same id with the same payloads.
+     * Returns whether the Submit must identify this run. Receipts always belong to a specific run. The run must also be
+     * identified if the application chose the id, because another caller could submit the same id with the same
+     * payloads.
      */
     private boolean namesRun() {
         return chosenId || !all().isEmpty();
@@ -247,7 +248,7 @@ final class Run {
         return Stream.concat(request.run.receipts.all().stream(), own.stream()).toList();
     }
 
-    /** Asks the cluster to commit, and settles the caller's branches as it decides. Returns the pending participants. */
+    /** Asks the cluster to commit, applies its decision to the caller's branches, and returns pending participants. */
     private List<String> commit() throws Failed {
         boolean hasReceipts = !all().isEmpty();
         if (!hasReceipts && request.hasCalled()) {
@@ -325,7 +326,8 @@ final class Run {
 
     /**
      * Waits until the agents have committed every branch of a committed run, so that the next read sees its writes
-     * (L7). This repeats the Submit, which is idempotent, without reserving any branch for the caller.
+     * (L7). This repeats the Submit, which is idempotent, but this time asks the agents to commit the caller's branches
+     * too.
      *
      * @return the participants that may not have applied the commit yet
      */
@@ -357,7 +359,8 @@ final class Run {
 
     /**
      * Returns the fields that every Submit contains. The field {@code since} is a log position from before the first
-     * Submit, which the cluster needs in order to rule out that it has already executed and forgotten the id.
+     * Submit. The cluster eventually forgets old transactions, and uses this position to verify that an unknown id is
+     * new rather than forgotten.
      */
     static Map<String, Object> submission(
             String id, boolean chosen, ClusterClient.Status status, Map<String, String> payloads) {

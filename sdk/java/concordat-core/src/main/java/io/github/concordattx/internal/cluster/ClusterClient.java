@@ -44,7 +44,7 @@ import javax.net.ssl.SSLContext;
  *
  * <p>The main requests are <em>Submit</em>, which asks the cluster to commit a run, and <em>Release</em>, which
  * abandons a run. A try that timed out may still take effect, so the client tracks what may have been delivered. The
- * caller needs that to tell a certain rollback from an unknown outcome.
+ * caller needs that to tell a definite rollback from an unknown outcome.
  */
 public final class ClusterClient {
     private static final String SUBMIT = "/v1/transactions";
@@ -101,8 +101,9 @@ public final class ClusterClient {
         }
 
         /**
-         * Returns the cluster to name in a request of a run that began with this status. The run follows its cluster to
-         * a new timeline, but never moves to an unrelated cluster, which knows nothing of its outcome.
+         * Returns the Concordat-Cluster header for a run that began with this status. If the cluster has since been
+         * restored, the header names the new timeline. It never names a different cluster, which would not know the
+         * run's outcome.
          */
         String clusterHeaderFor(Status latest) {
             String idAndSlash = cluster.substring(0, cluster.indexOf('/') + 1);
@@ -252,8 +253,9 @@ public final class ClusterClient {
     }
 
     /**
-     * Returns a recent status. If {@code beforeRun} is set, this also waits until no Submit is unanswered. Without a
-     * leader, every new run would leave behind prepared branches that hold locks and cannot be decided (L8).
+     * Returns a recent status. If {@code beforeRun} is set, this also waits until all Submits that block new runs have
+     * ended. An unanswered Submit may mean that there is no leader, in which case every new run would leave behind
+     * prepared branches that hold locks and cannot be decided (L8).
      */
     public Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
@@ -313,7 +315,7 @@ public final class ClusterClient {
         }
     }
 
-    /** Queries all nodes concurrently. Prefers the leader, but uses the node that just failed only as a last resort. */
+    /** Queries all nodes concurrently. Prefers the leader. Uses the node that just failed only as a last resort. */
     @SuppressWarnings("FutureReturnValueIgnored")
     private Status askAll(String id, long deadline) throws InterruptedException {
         readCredentials(id); // Invalid credentials fail here, on the application's thread.
@@ -456,7 +458,9 @@ public final class ClusterClient {
         return outcome.join();
     }
 
-    /** Sends a report once, and ignores the answer: no outcome depends on it. */
+    /**
+     * Sends a diagnostic report about a run. No outcome depends on it, so it is sent once and the response is ignored.
+     */
     @SuppressWarnings("FutureReturnValueIgnored")
     public void report(Status start, String id, Map<String, Object> report, boolean wait) {
         Message message = message(SUBMIT + "/" + id + ":report", Map.of("report", report));
@@ -469,7 +473,7 @@ public final class ClusterClient {
         }
     }
 
-    /** Tries until there is an answer, the deadline passes, or the thread is interrupted. */
+    /** Sends a request repeatedly until it is answered, the deadline passes, or the thread is interrupted. */
     private Tries call(Status start, Message message, long deadline, boolean blocksRuns) {
         Tries tries = new Tries();
         Status target = Objects.requireNonNullElse(status, start);
@@ -538,7 +542,7 @@ public final class ClusterClient {
         if (body != null) {
             request.header("Content-Type", "application/json").POST(publisher);
         }
-        // The timeout of an HttpRequest would not cover the body of the response.
+        // Use our own timer, because HttpRequest's timeout does not cover reading the response body.
         try {
             return Reply.of(Timers.within(timeout, alarm, () -> http.send(request.build(), BodyHandlers.ofString())));
         } catch (Exception e) {
@@ -550,9 +554,9 @@ public final class ClusterClient {
     }
 
     /**
-     * A request body that records whether the HTTP client started to send it. After an error, the library tries to
-     * claim the body for itself. If that succeeds, the body was not sent and never will be, which the exception alone
-     * could not prove.
+     * A request body that records whether the HTTP client started to send it. An exception alone does not show whether
+     * a request was sent, so after an error the library calls {@code withdraw}. If that returns true, the body was not
+     * sent and never will be.
      */
     private record Body(BodyPublisher bytes, AtomicBoolean taken) implements BodyPublisher {
         boolean withdraw() {

@@ -74,7 +74,10 @@ record Credentials(String identity, String authorities) {
         return context;
     }
 
-    /** Creates a JKS key store. Unlike PKCS #12, JKS accepts a chain that contains both the old and the new CA. */
+    /**
+     * Creates a JKS key store. Unlike PKCS #12, JKS accepts a chain that contains both the old and the new CA during a
+     * CA rotation.
+     */
     private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
         KeyStore store = KeyStore.getInstance("JKS");
         store.load(null, null);

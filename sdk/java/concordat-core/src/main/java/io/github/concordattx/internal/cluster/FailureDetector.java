@@ -60,7 +60,9 @@ final class FailureDetector {
         }
     }
 
-    /** Starts monitoring a request that this thread is about to send, based on the given cluster status. */
+    /**
+     * Starts monitoring a request that this thread is about to send. {@code status} is the cluster's last known status.
+     */
     Watch watch(int node, ClusterClient.Status status) {
         Watch watch = new Watch(node, status);
         watch.timer = Timers.after(SLOW_AFTER, () -> join(watch));
@@ -140,7 +142,7 @@ final class FailureDetector {
             return null;
         }
 
-        // Compare terms too, because a lagging node may still report the leader of an earlier term.
+        // Compare Raft terms too, because a lagging node may still report the leader of an earlier term.
         boolean replaced = !latest.leader().equals(old.leader()) && latest.term() > old.term();
         if (replaced) {
             return "node " + latest.leader() + " is now the leader";

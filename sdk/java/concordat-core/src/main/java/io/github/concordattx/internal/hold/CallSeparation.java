@@ -52,7 +52,7 @@ final class CallSeparation implements CallBoundary {
     private boolean inheritsConnection;
     /** Whether the call has executed a statement, and has therefore set its savepoint. */
     private boolean hasStatement;
-    /** Whether a statement looked like a write or failed, so that there is no need to ask the database about writes. */
+    /** Whether a statement looked like a write or failed, in which case the call is assumed to have written. */
     private boolean wrote;
     /** Whether the call has sent a statement since the database last confirmed that it had not written. */
     private boolean mayHaveWritten;
@@ -114,7 +114,10 @@ final class CallSeparation implements CallBoundary {
         return hold.owner.placesIn(branch.pool.dataSource, branch.run);
     }
 
-    /** Rejects a write after lost locks. Any error in the library's own SQL for the savepoint also fails the run. */
+    /**
+     * Rejects a write if an earlier call's rollback released its row locks. Also sets the call's savepoint if
+     * necessary, and fails the run if that is impossible.
+     */
     @Override
     public void beforeStatement(Branch branch, SqlText text) {
         if (text.mayChangeRows() && followsLostLocks()) {
@@ -142,8 +145,8 @@ final class CallSeparation implements CallBoundary {
 
     /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // If the first statement is visibly a write, only the check for lost locks still needs the probe. The probe
-        // detects writes within the next savepoint, so create it before setting that savepoint.
+        // If the first statement is evidently a write, the probe is unnecessary unless checkLostLocksAfterCall will use
+        // it. The probe detects writes within the next savepoint, so create it before setting that savepoint.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }
@@ -156,7 +159,10 @@ final class CallSeparation implements CallBoundary {
         stepsWithLostLocks.removeIf(other -> other == step);
     }
 
-    /** Treats a failed statement as a write: it may have taken locks, and PostgreSQL may reject a query to check. */
+    /**
+     * Treats a failed statement as a write, because it may have taken locks. The library cannot check, since PostgreSQL
+     * may reject further queries after the error.
+     */
     @Override
     public void statementFailed() {
         wrote = true;
@@ -169,7 +175,7 @@ final class CallSeparation implements CallBoundary {
         }
     }
 
-    /** Returns whether an earlier call lost its row locks, so that the current call must not write. */
+    /** Returns whether an earlier call's rollback released its row locks. If so, this call must not write. */
     private boolean followsLostLocks() {
         return stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step);
     }
@@ -186,7 +192,7 @@ final class CallSeparation implements CallBoundary {
         leavesDirtySession = true;
     }
 
-    /** Returns whether the current call has written. If its SQL does not show that, this asks the database. */
+    /** Returns whether the current call has written. Asks the database if the SQL text is inconclusive. */
     boolean callHasWritten() throws SQLException {
         mayHaveWritten = wrote || (writeProbe != null && writeProbe.call());
         return mayHaveWritten;

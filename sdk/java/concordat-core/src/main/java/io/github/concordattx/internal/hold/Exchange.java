@@ -29,7 +29,7 @@ import java.util.stream.Stream;
  * Resends a request until a replica of the service accepts it.
  *
  * <p>A hold is an open database transaction in one replica, the <em>holder</em>, but a load balancer may send the run's
- * next call to any replica. Each call therefore carries {@link Ticket}s, which name the holders. The wrong replica
+ * next call to any replica. Each call therefore carries {@link Ticket}s, which name the holders. Any other replica
  * answers "elsewhere", which counts as a <em>miss</em> (H4). A replica with no free thread answers "busy" (H7). In both
  * cases the handler has not run, so resending is safe.
  */
@@ -40,7 +40,7 @@ public final class Exchange<R> {
     private static final int MAX_MISSES = 256;
     /** The number of misses after which each resend is delayed by up to 2 ms. */
     private static final int MISSES_BEFORE_PAUSES = 32;
-    /** How many misses in a row at one replica, or busy answers, it takes to stop using pooled connections. */
+    /** Pooled connections are bypassed after this many busy answers, or this many consecutive misses at one replica. */
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
     /** The number of consecutive connection failures after which the whole service is considered down. */
     private static final int MAX_CONNECT_FAILURES = 16;
@@ -49,7 +49,7 @@ public final class Exchange<R> {
 
     /** The response from the replica that accepted the request. {@code source} describes it in error messages. */
     public record Answer<R>(Transport.Response<R> response, ResponseHeader header, String source) {
-        /** Returns the failure of the run that the response reports, or null. */
+        /** Returns the failure if the response reports that the run has failed, and null otherwise. */
         public Failure failure(Sender sender) {
             boolean reportsOne = header.isFailure() || header.value().equals(ResponseHeader.REFUSED);
             return reportsOne ? Failure.reported(header, source, this::body, sender.run.holding) : null;
@@ -87,7 +87,7 @@ public final class Exchange<R> {
     private final Target target;
     private final Transport<R> transport;
     private final long deadline;
-    /** When to stop resending to a busy service, which is halfway to the deadline. */
+    /** When to stop resending to a busy service: halfway to the deadline. */
     private final long busyDeadline;
 
     private int misses;
@@ -211,9 +211,9 @@ public final class Exchange<R> {
     }
 
     /**
-     * Returns whether the library will consume a response itself: by resending the request, following a redirect or
-     * throwing an exception, or because the request ends a hold. The transport must keep such a response away from the
-     * application's body decoder.
+     * Returns whether the library will consume a response itself. It does so if the request ends a hold, or if the
+     * response leads to a resend, a followed redirect or an exception. The transport must keep such a response away
+     * from the application's body decoder.
      */
     private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
         ResponseHeader header = verify(sent, status, received);
@@ -235,7 +235,7 @@ public final class Exchange<R> {
             }
         }
 
-        // Anything else counts only if it was signed for this request: a foreign server could invent receipts.
+        // Anything else counts only if it was signed for this request: a third party could forge receipts.
         List<ResponseHeader> verified = values.stream()
                 .flatMap(value -> sent.verifyResponse(value).stream())
                 .map(ResponseHeader::parse)

@@ -18,7 +18,7 @@ import java.sql.SQLException;
  * still open. When the second call arrives, {@link #handOver} gives it the connection.
  */
 public final class HeldBranch {
-    /** Registers a new branch for the given pool with the request that serves the call. */
+    /** Creates a branch for the given pool, and registers it with the request that serves the call. */
     public interface Opener {
         LocalBranch open(Pool pool, CallBoundary calls);
     }
@@ -84,8 +84,8 @@ public final class HeldBranch {
     }
 
     /**
-     * Rolls back all but the hold's first {@code steps} calls, whose responses are the only ones that the caller is
-     * known to have received. This happens before the next request starts work.
+     * Rolls back all but the hold's first {@code steps} calls, because the caller may not have received the responses
+     * to the later ones. This happens before the next request starts work.
      */
     void rewind(int steps) {
         branch.lockedRun(() -> {

@@ -28,7 +28,7 @@ import java.util.concurrent.Future;
  */
 public final class Hold {
     private static final int MAX_STEPS = 256;
-    /** The interval between runs of {@link #check}, in milliseconds. */
+    /** The interval between invocations of {@link #check}, in milliseconds. */
     private static final long CHECK_INTERVAL = 1000;
 
     /** A completed call. {@code call} retains its callbacks and the holds that it began in other services. */
@@ -97,7 +97,7 @@ public final class Hold {
             active = call;
             call.enter(this);
 
-            // Keep the steps up to and including the ticket's. If the ticket's own step is gone, a request with an
+            // Keep the steps up to and including the one that the ticket names. If that step is gone, a request with an
             // older ticket has rolled back work that this call depends on.
             stepsToKeep = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
             if (stepsToKeep == 0) {
@@ -145,8 +145,8 @@ public final class Hold {
 
         Ticket ticket = null;
         synchronized (this) {
-            // Another thread may have dropped the hold without having failed this request yet. If the request succeeded
-            // without a ticket, the run would commit without its work.
+            // Another thread may have dropped the hold but not yet marked this request as failed. If the request
+            // succeeded without a ticket, the run would commit without its work.
             if (ended) {
                 call.run.checkTimeoutOf(deadline);
                 throw call.run.fail(lost());
@@ -210,12 +210,12 @@ public final class Hold {
     }
 
     /**
-     * Rolls back the hold at the sender's request, and returns the response header.
+     * Rolls back the hold at its caller's request, and returns the response header.
      *
      * <p>The run may continue, and may base a write on something that this hold read. The isolation level no longer
      * protects that write from a lost update, because the reading transaction has ended. The header therefore lists the
-     * databases that this hold and its downstream holds read at such a level, and the sender fails the run if it later
-     * writes to one of them. If the list may be incomplete, the header reports a lost hold instead.
+     * databases that this hold and its downstream holds read at a level that normally prevents lost updates. A later
+     * write to one of them fails the run. If the list may be incomplete, the header reports a lost hold instead.
      */
     public ResponseHeader dropAndReportReads() {
         // If a call is still running, it is aborted without reporting its reads, so the list would be incomplete.
@@ -303,8 +303,8 @@ public final class Hold {
     }
 
     /**
-     * Drops the hold if it has expired or lost a connection. When a caller loses track of a hold, an agent kills its
-     * database session, and only this periodic check then frees its slot in the pool.
+     * Drops the hold if it has expired or lost a connection. When a caller loses track of a hold, an agent kills the
+     * hold's database session. Only this periodic check notices the dead connection and frees its slot in the pool.
      */
     private void check() {
         List<HeldBranch> idle;

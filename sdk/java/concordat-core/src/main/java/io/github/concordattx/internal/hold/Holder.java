@@ -72,12 +72,12 @@ public final class Holder {
         return "this service cannot hold transactions open, because " + reason;
     }
 
-    /** Creates the token with which a caller reaches its hold again. It names this replica and one call. */
+    /** Creates the token that a caller presents to resume its hold. It identifies this replica and the call. */
     Ticket newTicket() {
         return new Ticket(name, id + "." + Names.random(16));
     }
 
-    /** Returns the run's hold that issued the ticket, if that hold is still open in this process. */
+    /** Returns the hold that issued the ticket, if that hold is still open in this process. */
     public Optional<Hold> find(Terms terms, Ticket ticket) {
         return open.stream().filter(hold -> hold.answersTo(terms, ticket)).findAny();
     }

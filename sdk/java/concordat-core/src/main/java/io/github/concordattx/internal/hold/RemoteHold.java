@@ -21,7 +21,8 @@ import java.util.concurrent.TimeUnit;
  *
  * <p>The service keeps its branch open, and has returned a {@link Ticket} that identifies the hold. This request must
  * eventually send the ticket back, asking the service either to prepare the work or to <em>drop</em> it, that is, roll
- * it back (H5). It reuses the original call's URL, credentials and client, so that it goes through the same gateways.
+ * it back. The ticket is sent with the original call's URL, credentials and client, so that it passes through the same
+ * gateways. See H5 in docs/design/libraries/hold.md.
  *
  * @param ticket the first ticket that the service returned
  * @param target the URL and headers of the call that began the hold
@@ -34,8 +35,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     /** Asks the service to prepare the hold and collects its receipts. Errors are recorded as failures of the run. */
     void prepare(Sender sender) {
         try {
-            // Send the latest ticket of every service, because this service must in turn prepare the holds that it
-            // began.
+            // Send the latest ticket of every service, because the receiving service must in turn prepare the holds
+            // that it began.
             Exchange.Answer<?> answer =
                     send(sender, sender.tickets.latest().values(), SignedHeader.End.PREPARE, sender.run.timeLeft() + 1);
             takeReceipts(sender, answer);
@@ -96,10 +97,10 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     /**
      * Rolls back the hold in a run that will continue.
      *
-     * <p>The application may still act on what the hold read. If it read a balance and then wrote the new balance in
-     * another database transaction, it could overwrite a concurrent update. The service therefore reports which
-     * databases are at risk, and a later write to one of them fails the run. If the service does not answer, those
-     * databases are unknown, so the run fails immediately.
+     * <p>The application may still act on what the hold read. For example, if the hold read a balance and the
+     * application writes the new balance in another database transaction, that write could overwrite a concurrent
+     * update. The service therefore reports which databases are at risk, and a later write to one of them fails the
+     * run. If the service does not answer, those databases are unknown, so the run fails immediately.
      */
     public void dropAndLearnReads(Sender sender) {
         long timeout = sender.run.failure() == null ? sender.run.timeLeft() + 1 : DROP_WAIT;
@@ -113,8 +114,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         try {
             Exchange.Answer<?> answer = send(sender, List.of(ticket), SignedHeader.End.DROP, timeout);
 
-            // Skip this if the run has already failed. It cannot write anymore, and an error about a possible lost
-            // update could mask the real failure.
+            // Record the reads unless the run has already failed. A failed run cannot write anymore, and an error about
+            // a possible lost update could mask the real failure.
             if (sender.run.failure() == null) {
                 sender.run.receipts.addProtectedReads(answer.header().reads());
             }

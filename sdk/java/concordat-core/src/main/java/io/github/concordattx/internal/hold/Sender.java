@@ -9,7 +9,7 @@ import io.github.concordattx.internal.wire.Trace;
 import java.util.List;
 
 /**
- * The outgoing side of a request, which signs its calls and manages the holds that they begin.
+ * Signs a request's outgoing calls, and manages the holds that those calls begin in other services.
  *
  * <p>A service that holds its branch open between calls returns a {@link Ticket} instead of a receipt. When this
  * request ends, each such service must be asked either to prepare, which yields the receipts, or to roll back.
@@ -54,8 +54,9 @@ public final class Sender {
             }
         }
 
-        // If the caller calls A and A calls B, the caller asks only A to prepare, and A asks B. A service may know of
-        // holds that another request will prepare later, so only the caller can require that all of them are prepared.
+        // Each hold is prepared by the request that began it: if the caller calls A and A calls B, the caller asks A to
+        // prepare, and A asks B. A service may therefore finish while other holds are still open. Only the caller,
+        // which finishes last, can require that every hold be prepared.
         if (run.role == RunState.Role.CALLER) {
             tickets.latest().keySet().forEach(this::requireDone);
         }
@@ -79,14 +80,15 @@ public final class Sender {
 
     /**
      * Like {@link #dropHolds}, for a run that continues. The application could base a write on what a hold read, and
-     * that write would no longer be protected from lost updates. Each service must therefore report the databases at
-     * risk, so that such a write can be rejected. If a service does not, the run fails.
+     * that write would no longer be protected from lost updates. Each service must therefore report the databases in
+     * which this could happen, so that the library can reject later writes to them. If a service sends no report, the
+     * run fails.
      */
     public void dropHoldsAndLearnReads() {
         tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));
     }
 
-    /** Fails the run if too many services have holds. Each of them adds a ticket to the header of every call. */
+    /** Fails the run if too many services have holds, since each adds a ticket to the header of every call. */
     public void checkTicketCount(int count) {
         if (count > Ticket.MAX_IN_RUN) {
             throw run.refuse(

@@ -20,8 +20,8 @@ import java.util.concurrent.TimeUnit;
  * Tracks the holds that a request knows about, and which of them it must end.
  *
  * <p>A service that keeps its branch open between calls returns a <em>ticket</em>, a token that identifies the hold and
- * its latest call. Any service in the run may call that service next, so tickets travel in both directions: a request
- * sends the latest ticket of every service with each call, and passes new tickets back in its own response.
+ * its latest call. The next call may come from any other service in the run, so tickets travel in both directions: a
+ * request sends the latest ticket of every service with each call, and passes new tickets back in its own response.
  *
  * <p>For example, the caller calls Orders, which calls Stock. Orders responds with the tickets of both services. If the
  * caller then calls Stock directly, Stock's ticket leads to the branch that is already open. Orders began that hold,
@@ -50,8 +50,8 @@ public final class Tickets {
 
     /**
      * Starts with the tickets that arrived with a service's request. The service's own ticket is replaced with "busy".
-     * Otherwise, a downstream call back to this service would deadlock, waiting for the hold that this request
-     * occupies.
+     * Otherwise, if a downstream service called this one back, that call would deadlock waiting for the hold that this
+     * request has locked.
      */
     public Tickets(List<Ticket> received, String service) {
         holding = Holding.ON;

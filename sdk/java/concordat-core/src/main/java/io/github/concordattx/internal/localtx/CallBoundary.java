@@ -5,8 +5,8 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.util.concurrent.Semaphore;
 
 /**
- * Hooks that keep successive calls apart when a service holds one branch open across them. Each call must be able to
- * roll back separately, and must not inherit an earlier call's tenant or role.
+ * Hooks that isolate successive calls from each other when a service holds one branch open across them. Each call must
+ * be able to roll back separately, and must not inherit an earlier call's tenant or role.
  *
  * <p>All methods are called with the branch's lock held. The default implementations do nothing, which suits a branch
  * that serves a single request.
@@ -14,7 +14,10 @@ import java.util.concurrent.Semaphore;
 public interface CallBoundary {
     CallBoundary NONE = new CallBoundary() {};
 
-    /** Called when the application opens a connection. Fails the run if it would get the wrong session settings. */
+    /**
+     * Called when the application opens a connection. Fails the run if that connection would have the wrong session
+     * settings.
+     */
     default void checkSession(Branch branch, Handle handle) {}
 
     /**

@@ -38,7 +38,7 @@ public final class Handle {
     private volatile Connection own;
     /**
      * Whether the flags above must be applied to {@code own} before its next use. Inside a run, the application's
-     * changes to them are only recorded here, and do not reach the driver.
+     * changes to them are recorded in the handle but do not reach the driver.
      */
     private boolean ownLacksFlags;
 
@@ -58,7 +58,10 @@ public final class Handle {
         return readOnly != null && readOnly;
     }
 
-    /** Hands this handle's connection to a branch, so that the request needs only one. Returns null if it has none. */
+    /**
+     * Hands this handle's connection to a branch, so that the request needs only one. Returns null if the handle has no
+     * connection.
+     */
     synchronized Connection lend() {
         Connection lent = own;
         own = null;
@@ -137,7 +140,7 @@ public final class Handle {
         return closed;
     }
 
-    /** Closes a session, so that the handle can work outside its run or in another one. */
+    /** Closes a session, so that the handle can be used outside that session's run or in a different run. */
     @SuppressWarnings("ReferenceEquality")
     public void leave(Session session) throws SQLException {
         String id = session.run.id;

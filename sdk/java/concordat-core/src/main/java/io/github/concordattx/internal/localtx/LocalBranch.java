@@ -30,7 +30,7 @@ import java.util.function.Supplier;
 public final class LocalBranch {
     /** The database transaction. Its {@code own} and {@code ownRun} execute library SQL, and fail the run on error. */
     public final Branch branch;
-    /** Keeps successive calls apart if a service holds this branch open across them. */
+    /** Isolates successive calls from each other if a service holds this branch open across them. */
     final CallBoundary calls;
 
     final Overlap overlap;
@@ -117,7 +117,7 @@ public final class LocalBranch {
         return scopes.get();
     }
 
-    /** Returns whether the branch may have written. If the database cannot be asked, this assumes that it has. */
+    /** Returns whether the branch may have written. If the database cannot be queried, this assumes that it has. */
     public boolean hasWritten() {
         return branch.locked(() -> branch.hasBegun()
                 && (!branch.isUsable() || overlap.isAborted() || branch.own(branch.dialect()::hasWritten)));
@@ -139,7 +139,8 @@ public final class LocalBranch {
     }
 
     /**
-     * Closes open statements, as a pool would on return. A result that is still streaming would block the next call.
+     * Closes open statements, as a pool would when a connection is returned. A result that is still streaming would
+     * block the next call.
      */
     public void closeStatements() {
         for (Statement statement : statements) {
@@ -198,8 +199,8 @@ public final class LocalBranch {
          * Returns the session that keeps the physical connection, or null. The lender always has priority.
          *
          * <p>Without a lender, a caller's session keeps the connection if only that session changed settings. Suppose
-         * that it selected a tenant and stays open after the run, as with open-in-view. Its later statements still need
-         * that tenant, and the application will reset the tenant on the same connection.
+         * that the session selected a tenant and stays open after the run, as with open-in-view. Its later statements
+         * still need that tenant, and the application will reset the tenant on the same connection.
          */
         private Session nextOwner(boolean finished) {
             boolean mayOutliveRun = finished && run.role != RunState.Role.SERVICE;
@@ -211,16 +212,17 @@ public final class LocalBranch {
          */
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
-            // In a hold, any change makes the connection unsafe to reuse. The values that the library restores between
-            // calls last only until the branch is prepared, and the application's reset may have been in a call that
-            // was rolled back.
+            // In a hold, any change to a setting makes the connection unsafe to reuse. The values that the library
+            // restores between calls last only until the branch is prepared, and the application's reset may have been
+            // in a call that was rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(nextOwner(true));
             }
 
             // The rollback may have undone the application's reset of a setting. That is harmless if it also undid the
-            // original change, as PostgreSQL does, unless a lender made that change before the branch began.
+            // original change. PostgreSQL does roll back settings, but cannot undo a change that a lender made before
+            // the branch began.
             boolean rolledBackToPoolState = branch.dialect().rollsBackSettings() && lender == null;
             return rolledBackToPoolState || !changed;
         }

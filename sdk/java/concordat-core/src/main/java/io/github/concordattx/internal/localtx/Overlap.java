@@ -26,7 +26,7 @@ import java.util.concurrent.locks.Condition;
  *   <li>B updates a row. A has nothing to undo, so its savepoints are released, and B becomes current.
  *   <li>A reads again. B needs its savepoint, so A waits for B to end. If both are on one thread, or the wait times
  *       out, A reads <em>beside</em> B: inside B's savepoint, where it sees the update. A write by A would fail.
- *   <li>B commits, and A can become current again. If B rolls back after a read beside it, that was a dirty read, and
+ *   <li>B commits, and A can become current again. If B rolls back instead, any read beside it was a dirty read, and
  *       the run cannot commit.
  * </ol>
  *
@@ -38,7 +38,7 @@ final class Overlap {
     /** The name of the temporary savepoint around a read that runs beside a writer. */
     private static final String BESIDE = "concordat_beside";
     /**
-     * The number of subtransactions that PostgreSQL caches per transaction. More than that slow down other sessions.
+     * The number of subtransactions that PostgreSQL caches per transaction. Exceeding it slows down other sessions.
      */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
@@ -46,7 +46,7 @@ final class Overlap {
     final SharedState sharedState;
 
     private final LocalBranch local;
-    /** The library's own SQL goes through this branch's {@code own} and {@code ownRun}, which fail the run on error. */
+    /** The underlying branch. Its {@code own} and {@code ownRun} methods run library SQL, and fail the run on error. */
     private final Branch branch;
 
     private final Condition currentEnded;
@@ -114,7 +114,7 @@ final class Overlap {
         return current != null && current.equals(transaction) && branch.isUsable();
     }
 
-    /** Returns whether PostgreSQL refuses every statement, until the current transaction rolls back. */
+    /** Returns whether PostgreSQL will reject every statement until the current transaction rolls back. */
     boolean isAborted() {
         return current != null && current.isAborted();
     }
@@ -136,9 +136,9 @@ final class Overlap {
         sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 
-        // Fetch all rows at once in two cases. A read beside a writer is rolled back immediately, which would close its
-        // cursor. And PostgreSQL's driver ignores the fetch size in auto-commit mode, so the emulation must ignore it
-        // too.
+        // Fetch all rows at once in two cases. First, a read beside a writer is rolled back immediately, which would
+        // close its cursor. Second, PostgreSQL's driver ignores the fetch size in auto-commit mode, so emulated
+        // auto-commit must do the same.
         boolean ignoresFetchSize = transaction.kind == SavepointTransaction.Kind.STATEMENT
                 && branch.dialect().streamsOnlyInTransactions();
         if (statement != null && (!becameCurrent || ignoresFetchSize)) {
@@ -291,7 +291,7 @@ final class Overlap {
         Work<Boolean, SQLException> wrote = dialect.forbidWrites() ? () -> false : branch.own(dialect::watchWrites);
 
         // Replace the writer's SET LOCAL values with the reader's.
-        dialect.hideLocalSettings(); // The rollback below applies them again.
+        dialect.hideLocalSettings(); // The rollback below restores the writer's values.
         reader.resumeSettings();
         beforeStatement(session, text, method);
 

@@ -6,7 +6,7 @@ import java.util.List;
 import java.util.Set;
 
 /**
- * Recognizes <em>plain reads</em>: queries whose text shows no side effects, because they call only harmless built-in
+ * Recognizes <em>plain reads</em>: queries that have no visible side effects and call only harmless built-in
  * functions. Consecutive plain reads can share one savepoint, which saves round trips; see {@link SharedReads}. The
  * rules are specified by {@code sdk/testdata/plain-reads.json}.
  */
@@ -39,7 +39,7 @@ final class PlainReads {
             return false;
         }
 
-        // Reject SELECT INTO, which stores its result, and calls of unknown functions.
+        // Reject SELECT INTO, which stores its result, and calls to unknown functions.
         for (int i = first; i < statement.size(); i++) {
             boolean isCall = syntax(statement, i + 1).equals("(")
                     && !statement.get(i).name().isEmpty();

@@ -44,7 +44,7 @@ final class SavepointTransaction {
     }
 
     final Kind kind;
-    /** Tells the request about a rollback, which cannot undo the service calls and callbacks made in the meantime. */
+    /** Reports a rollback to the request, because service calls and registered callbacks are not undone by SQL. */
     final Scope scope;
     /** The application's open savepoints, oldest first. */
     final List<Mark> marks = new ArrayList<>();
@@ -55,7 +55,7 @@ final class SavepointTransaction {
     boolean readOnly;
     /** Whether a statement has returned a result on which a later write may depend. */
     boolean hasRead;
-    /** Whether another transaction has committed a write since this one read. */
+    /** Whether another transaction has committed a write since this transaction read data. */
     boolean stale;
     /**
      * Whether one of this transaction's reads failed while another transaction was current. On a separate PostgreSQL
@@ -71,7 +71,7 @@ final class SavepointTransaction {
     int keptWrites;
 
     private final LocalBranch local;
-    /** The library's own queries go through this branch's {@code own}, which fails the run on error. */
+    /** The enclosing branch. The library runs its queries through {@code branch.own}, which fails the run on error. */
     private final Branch branch;
 
     private final SharedReads sharedReads;
@@ -84,7 +84,7 @@ final class SavepointTransaction {
 
     /** Whether the SQL of any statement looked as if it writes or takes locks. */
     private boolean sentWrite;
-    /** Whether the transaction counts as a writer, because of its SQL, a failed statement or the database's answer. */
+    /** Whether a statement looked like a write, a statement failed, or {@code writeProbe} detected a write. */
     private boolean written;
     /** Whether a query may have taken locks, as SELECT FOR UPDATE does. */
     private boolean hasLockingRead;
@@ -92,7 +92,7 @@ final class SavepointTransaction {
     private boolean changedRows;
     /** Whether a statement changed a session setting that a rollback would have to revert. */
     private boolean changedSession;
-    /** Whether a SET LOCAL followed one of the application's savepoints. Resuming could not reproduce that order. */
+    /** Whether SET LOCAL ran after an application savepoint. {@link #resume} cannot replay them in that order. */
     private boolean changedSettingsAfterMark;
     /** Whether a statement failed in PostgreSQL, which then rejects further statements until a rollback. */
     private boolean mayBeAborted;
@@ -234,7 +234,7 @@ final class SavepointTransaction {
     }
 
     void statementFailed() {
-        written = true; // The statement may have taken locks, and PostgreSQL would now reject a query to check.
+        written = true; // The statement may have taken locks, and PostgreSQL rejects the probe after an error.
         mayBeAborted = branch.dialect().abortsAtFailure();
     }
 

@@ -58,7 +58,10 @@ public final class Session {
     private final Branch branch;
     /** Schedules the local transactions of all sessions on that one connection. */
     private final Overlap overlap;
-    /** Used only to look up database behavior. Send SQL through the branch, which may have released its connection. */
+    /**
+     * Used only to look up database behavior. To send SQL, go through the branch instead, because the connection may
+     * already have been released.
+     */
     private final Dialect dialect;
 
     /** The changes to revert when this session closes. */
@@ -143,7 +146,8 @@ public final class Session {
 
             SavepointTransaction open = openTransaction();
 
-            // The thread is unset until the first statement. Until then, the application may still call setReadOnly.
+            // Capture the read-only mode at the first statement (when the thread is still unset), because the
+            // application may call setReadOnly until then.
             if (open.thread == null) {
                 open.readOnly = handle.readOnly();
             }
@@ -224,7 +228,10 @@ public final class Session {
         });
     }
 
-    /** Begins the next transaction eagerly, so that its rollback also covers calls made before its first statement. */
+    /**
+     * Begins the next transaction eagerly, so that its rollback also covers service calls made before its first
+     * statement.
+     */
     private void beginNext() {
         transaction = handle.autoCommit() ? null : overlap.begin(Kind.IMPLICIT);
     }
@@ -280,8 +287,8 @@ public final class Session {
 
     void close() throws SQLException {
         branch.lockedRun(() -> {
-            // If the pool disables auto-commit, every close is an implicit rollback. Unless the transaction was
-            // explicit or wrote, that does not mean that the application wants to undo its service calls.
+            // If the pool disables auto-commit, every close is an implicit rollback. Assume that the application also
+            // wants to undo its service calls only if the transaction was begun explicitly or has written data.
             boolean isDeliberate = transaction != null
                     && (transaction.kind == Kind.EXPLICIT
                             || (overlap.isCurrent(transaction) && transaction.hasWritten()));
@@ -355,7 +362,10 @@ public final class Session {
         handle.isolation = level == reportedIsolation ? Isolation.DEFAULT : level;
     }
 
-    /** Returns the schema. In PostgreSQL, this is a query that must see this session's local transaction settings. */
+    /**
+     * Returns the schema. In PostgreSQL, the driver runs a query, which must see the settings made in this session's
+     * local transaction.
+     */
     public String getSchema() throws SQLException {
         return !dialect.queriesSchema() || !branch.hasBegun()
                 ? use(connection::getSchema)
@@ -371,9 +381,9 @@ public final class Session {
     }
 
     /**
-     * Switches the schema or catalog. This is executed like a statement, so the branch begins first. Otherwise a switch
-     * could precede the branch while the application's reset fell inside it. A rollback would then undo only the reset,
-     * and the pool's next user would get the wrong schema.
+     * Switches the schema or catalog. This is executed like a statement, so the branch begins first. Otherwise, the
+     * application might switch before the branch begins and switch back inside it. A rollback would then undo only the
+     * second switch, and the pool's next user would get the wrong schema.
      */
     private void switchTo(Namespace namespace, String name) throws SQLException {
         if (run.failure() != null || run.hasEnded()) {

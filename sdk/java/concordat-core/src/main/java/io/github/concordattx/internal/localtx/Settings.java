@@ -18,7 +18,8 @@ import java.util.stream.Stream;
  */
 final class Settings {
     /**
-     * One session's view of the settings, by name. A null value could not be read, and never counts as restored.
+     * One session's view of the settings, by name. Null means that the value could not be read, in which case the
+     * setting never counts as restored.
      *
      * @param changed the original values of the settings that this session changed
      * @param expected the values that this session expects for settings that other sessions changed
@@ -38,8 +39,8 @@ final class Settings {
      * Registers a session. Like a fresh connection, it expects the original value of every setting that other open
      * sessions have changed.
      *
-     * @param hasEarlierSettings whether the application changed settings on this connection before the run. Their names
-     *     and original values are unknown
+     * @param hasEarlierSettings whether the application changed settings on this connection before the run. The names
+     *     and original values of those settings are unknown
      */
     void open(Session session, boolean hasEarlierSettings) {
         View view = new View(new HashMap<>(), new HashMap<>());

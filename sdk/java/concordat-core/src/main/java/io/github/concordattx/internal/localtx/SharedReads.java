@@ -47,9 +47,9 @@ final class SharedReads {
     /**
      * Called before each application statement, to record whether it may write.
      *
-     * <p>A plain read inside a local transaction counts as a possible write, because that is where the application is
-     * advised to put reads with hidden writes. Otherwise {@link #checkRollback} would later find the write, and wrongly
-     * conclude that a shared savepoint had undone it.
+     * <p>A plain read inside a local transaction counts as a possible write, because users are advised to wrap any
+     * query that has side effects in a local transaction. If it did not count, {@link #checkRollback} could later
+     * detect its write and wrongly conclude that rolling back a shared savepoint had undone it.
      */
     void beforeStatement(SqlText text, boolean inLocalTransaction) {
         if (text.has(SqlText.Trait.WRITE)) {

@@ -26,7 +26,7 @@ final class SharedState {
         this.branch = branch;
     }
 
-    /** The calls of a hold share a snapshot, as the local transactions of one request do. */
+    /** Inherits the earlier call's snapshot owner, because all calls in a hold share one snapshot. */
     void continueAfter(SharedState earlierCall) {
         snapshotOwner = earlierCall.snapshotOwner;
     }
@@ -84,7 +84,7 @@ final class SharedState {
         settingOwner = transaction.hasUnknownSetting ? transaction : null;
     }
 
-    /** A rollback undoes the settings of a transaction, but neither its snapshot nor its session locks. */
+    /** Records a rollback, which undoes the transaction's settings but releases no snapshot or session lock. */
     void rolledBack(SavepointTransaction transaction) {
         if (transaction.equals(settingOwner)) {
             settingOwner = null;

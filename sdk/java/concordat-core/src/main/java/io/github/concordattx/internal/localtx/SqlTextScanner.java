@@ -52,7 +52,8 @@ public final class SqlTextScanner {
     }
 
     /**
-     * Scans an SQL string. {@code parameters} holds the bound values, by index, that may name a setting or its scope.
+     * Scans an SQL string. {@code parameters} maps parameter indexes to bound values, which are needed when a setting's
+     * name or scope is passed as a parameter.
      */
     static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters) {
         return new SqlTextScanner(syntax).examine(sql, parameters);
@@ -79,7 +80,8 @@ public final class SqlTextScanner {
         }
 
         // An advisory lock must last until the global commit, so the library takes it a second time before the
-        // application releases it. That is impossible if one string does both, and SESSION_LOCK gets such SQL rejected.
+        // application releases it. That is impossible if one string both takes and releases the lock, so such SQL is
+        // marked as SESSION_LOCK, which the library rejects.
         addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
         return new SqlText(traits, forms, localSettings, sessionSettings, savepoints);
     }

@@ -13,7 +13,7 @@ import java.util.regex.Pattern;
 final class SqlTokens {
     /** The delimiter of a PostgreSQL dollar-quoted string, such as {@code $$} or {@code $body$}. */
     private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$(?:[\\p{L}_][\\p{L}\\p{N}_]*)?\\$");
-    /** The start of a MySQL or MariaDB comment whose contents the server executes, and which must be scanned as SQL. */
+    /** The start of a MySQL or MariaDB executable comment. The server runs its contents, so they are scanned as SQL. */
     private static final Pattern EXECUTABLE_COMMENT = Pattern.compile("/\\*M?![0-9]*");
 
     public enum Kind {

@@ -29,11 +29,11 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
 /**
- * Decides whether an incoming request is refused, is served without a transaction, or joins its caller's.
+ * Decides whether an incoming request joins its caller's transaction, runs without one, or is refused.
  *
  * <p>A request joins if its transaction header has a valid signature and its route accepts transactions. If the run
- * uses holds, the header may also carry a <em>ticket</em>, a token that names the replica that keeps this service's
- * branches open. The request then resumes that hold, or is rejected so that the sender tries another replica. This
+ * uses holds, the header may also carry a <em>ticket</em>, which identifies this service's hold and the replica that
+ * owns it. That replica resumes the hold. Any other replica rejects the request, so that the sender tries again. This
  * class also answers the final request with which a caller prepares or rolls back a hold.
  */
 public final class Admission {
@@ -159,8 +159,8 @@ public final class Admission {
     /**
      * Refuses a serializable run unless the route declares that level.
      *
-     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. The service's
-     * requests without a transaction would stay at the lower level, and PostgreSQL checks serializability only among
+     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. Requests outside a
+     * distributed transaction would stay at the lower level, and PostgreSQL checks serializability only among
      * serializable transactions, so the handler could miss their writes.
      */
     private static void checkSerializable(Route route, String method, String path) throws Answered {
@@ -196,7 +196,7 @@ public final class Admission {
         return request != null && request.run.role == role && !request.run.hasEnded() ? request : null;
     }
 
-    /** Lets a test client's request share the test's run, after the same checks of the route as in production. */
+    /** Lets a test client's request share the test's run, after applying the same route checks as in production. */
     private static Joined joinTest(Request testRun, Route route, String method, String path) throws Answered {
         if (route == null) {
             throw takesNoPart(method, path);
@@ -220,7 +220,7 @@ public final class Admission {
         return route != null && route.incoming() == Route.Incoming.IGNORE;
     }
 
-    /** A request whose header is verified. */
+    /** A request whose header has been verified. */
     private record Arrival(SignedHeader header, Route route, String method, String path, Transport.Headers headers) {
         /** Returns whether the handler is expected to use a database or call another service. */
         boolean expectsWork() {
@@ -340,8 +340,8 @@ public final class Admission {
     }
 
     /**
-     * Handles a request that succeeded without a wrapped pool or a call. The handler may have written through an
-     * unwrapped pool, but may also have had nothing to do, for example after a cache hit.
+     * Handles a request that succeeded without using a wrapped pool or calling a service. The handler may have written
+     * through an unwrapped pool, but may also have had nothing to do, for example after a cache hit.
      */
     private void noteNoWork(Arrival arrival, Request request) {
         if (!arrival.expectsWork()) {

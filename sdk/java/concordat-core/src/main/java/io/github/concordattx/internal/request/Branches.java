@@ -38,7 +38,7 @@ public final class Branches {
 
     /** The state of the run, in which branches record their failures. */
     private final RunState run;
-    /** The request's calls, payloads and callbacks, to which branches report local rollbacks. */
+    /** The request's calls, payloads and callbacks. Branches notify this object when a local transaction rolls back. */
     private final Effects effects;
     /**
      * The branches in order of first use. The key is the underlying data source, so two wrappers of one pool share a
@@ -60,7 +60,7 @@ public final class Branches {
     /**
      * Adds a branch for a pool that does not have one yet. This does not acquire a connection.
      *
-     * @param calls keeps successive calls apart if a service holds the branch open across them
+     * @param calls the boundary that isolates successive calls when a service holds the branch open
      */
     synchronized LocalBranch add(Pool pool, CallBoundary calls) {
         LocalBranch added = new LocalBranch(run, options, pool, calls, effects::beginScope);
@@ -98,7 +98,7 @@ public final class Branches {
     /**
      * Prepares the branches in parallel. Database errors are recorded as failures of the run instead of being thrown.
      *
-     * @param watched the branch that a service will poll to learn the outcome for its callbacks, or null. This branch
+     * @param watched the branch that a service will poll to decide which callbacks to run, or null. This branch
      *     is prepared even if it is read-only
      * @param handlerIsRunning whether the handler has not returned yet, for example because it flushed its response
      * @return the receipts of the prepared branches. The list may be incomplete if the run has failed
@@ -149,7 +149,7 @@ public final class Branches {
     }
 
     /**
-     * Selects the branches to process on helper threads. Only open branches are worth it, because the others need no
+     * Selects the branches to process on helper threads. Only open branches benefit, because the others need no
      * round trip. The calling thread keeps the first open branch, so a request with one database needs no helper.
      */
     private List<LocalBranch> selectForHelperThreads(List<LocalBranch> branches) {

@@ -27,8 +27,8 @@ import java.util.concurrent.atomic.AtomicBoolean;
  *
  * <p>Each response accounts for the service's work in a signed header. The header contains receipts for prepared
  * branches, or <em>tickets</em>, which identify branches that the service holds open for later calls. This class
- * collects both, and adds them to the request if the call succeeds. A successful response without the header fails the
- * run, because the service may have committed its work outside the transaction.
+ * collects both, and if the call succeeds, adds them to the {@link Request} that made it. A successful response without
+ * the header fails the run, because the service may have committed its work outside the transaction.
  */
 public final class Call {
     private static final int MAX_REDIRECTS = 5;
@@ -181,7 +181,7 @@ public final class Call {
         ResponseHeader header = answer.header();
         int status = answer.response().status();
 
-        // Even a failed call reports where it read, because a later write to those databases could be a lost update.
+        // Even a failed call reports which databases it read, because a later write to them could cause a lost update.
         request.run.receipts.addProtectedReads(header.reads());
 
         // Any reported failure prevents the commit. After a conflict, the application still receives the response.
@@ -219,8 +219,8 @@ public final class Call {
     }
 
     /**
-     * Improves the advice in a SecondCall error, which means that the run used one database twice. The cause often
-     * shows in this request's other calls, which the service cannot see.
+     * Improves the advice in a SecondCall error, which means that the run used one database twice. This request's other
+     * calls often reveal the cause, but the service that reported the error cannot see them.
      */
     private Failure withBestAdvice(Failure failure, CallLog.Entry logged, String source) {
         if (failure.kind() != Failure.Kind.SECOND_CALL) {
@@ -279,7 +279,7 @@ public final class Call {
         }
 
         // Roll back the holds that the discarded call opened. If the application may still base a write on the
-        // response, find out where those holds read, so that a lost update can be detected.
+        // response, find out which databases those holds read, so that a lost update can be detected.
         boolean mayActOnResponse = isAwaited && request.run.failure() == null;
         if (mayActOnResponse) {
             begun.forEach(hold -> hold.dropAndLearnReads(request.sender));
@@ -312,8 +312,8 @@ public final class Call {
     }
 
     /**
-     * Sends the request that ends a hold as outside work. It goes through the application's client, whose adapter would
-     * otherwise treat it as a new call.
+     * The transport for the request that ends a hold. It marks that request as outside work, because the adapter in the
+     * application's HTTP client would otherwise treat it as a new call.
      */
     private record OutsideTransport<R>(Transport<R> client) implements Transport<R> {
         @Override

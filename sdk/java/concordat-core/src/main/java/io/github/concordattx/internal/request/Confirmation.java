@@ -22,14 +22,17 @@ import java.util.concurrent.atomic.AtomicBoolean;
  */
 final class Confirmation {
     private final RunState run;
-    /** Whether some reads of the request's calls will escape validation, so that its response must not be confirmed. */
+    /**
+     * Whether any reads made by downstream services will escape validation. If so, this request must not confirm its
+     * response.
+     */
     private final AtomicBoolean withheld = new AtomicBoolean();
 
     Confirmation(RunState run) {
         this.run = run;
     }
 
-    /** Returns whether the run is serializable, and all reads of the request's calls will be validated. */
+    /** Returns whether the run is serializable, and all reads made by downstream services will be validated. */
     boolean coversCalls() {
         return run.terms.serializable() && !withheld.get();
     }
@@ -85,7 +88,10 @@ final class Confirmation {
                 + " data";
     }
 
-    /** Called when a call did work, was redirected and then failed, so that its branches are left out of the commit. */
+    /**
+     * Called when a service did work and responded with a redirect, and the redirected request then failed. The first
+     * request's branches are left out of the commit.
+     */
     void droppedWork() {
         if (run.terms.serializable()) {
             forbidSuccess("it failed after a redirect, so the reads of its first request will not be validated. Let the"

@@ -14,9 +14,9 @@ import java.util.Map;
  * @param joined whether the thread takes part in the request. It is false for a task that was handed to an executor
  *     without {@code Concordat.propagate}. Such a task's statements and calls are rejected, because they would commit
  *     outside the transaction
- * @param parents the threads that passed the request on to this thread, and when each did so, as a position in the
- *     request's {@link Effects} history. If a thread starts a task inside a local transaction and then rolls back, this
- *     shows that the task's calls and callbacks belonged to that transaction
+ * @param parents the threads that passed the request on to this thread, each mapped to the position in the request's
+ *     {@link Effects} history at which it did so. If a thread starts a task inside a local transaction and then rolls
+ *     back, the position shows that the task's calls and callbacks belonged to that transaction
  */
 public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
     public static final Context OUTSIDE = new Context(null, false, Map.of());
@@ -26,7 +26,7 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         return new Context(request, true, Map.of());
     }
 
-    /** Returns the context for a task that this thread hands to another thread, or null if this thread has none. */
+    /** Returns the context for a task that this thread hands to another thread, or null if there is no context. */
     public static Context forTask(boolean takesPart) {
         Context context = CURRENT.get();
         if (context == null || context.request == null) {

@@ -12,7 +12,7 @@ import java.util.function.Consumer;
 /**
  * Records what a request does outside its own databases: calls, payloads and callbacks. Rolling back a local
  * transaction cannot undo these effects. Each effect therefore records its thread and its position in the history, so
- * that a rollback can identify the effects that it should have covered.
+ * that a rollback can identify the effects that occurred inside its local transaction.
  *
  * <p>For example, a {@code @Transactional} method calls a service that writes, and then rolls back. The service's
  * branch would still commit with the run, so the request is no longer allowed to succeed.
@@ -21,13 +21,13 @@ public final class Effects {
     /** One call, payload, callback, or task for another thread. */
     static final class Effect {
         /**
-         * The threads responsible for the effect. The thread that caused it maps to the effect's position in the
-         * history. If that thread is running a task, the thread that created the task maps to the position at which it
-         * did so.
+         * Maps each thread responsible for the effect to a position in the history. For example, if thread A creates a
+         * task at position 2, and the task makes a call on thread B at position 5, the call's origins map A to 2 and B
+         * to 5.
          */
         final Map<Thread, Integer> origins = new HashMap<>(Context.current().parents());
 
-        /** Whether the effect adds work to the global commit, as a payload or a call that wrote does. */
+        /** Whether the effect adds work to the global commit. True for payloads and for calls that wrote data. */
         private boolean commitsSomething;
         /** Whether a local transaction or savepoint around the effect was rolled back. */
         private volatile boolean rolledBack;

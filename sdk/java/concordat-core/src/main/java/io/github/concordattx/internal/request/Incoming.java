@@ -34,7 +34,7 @@ public final class Incoming implements Joined {
     final Request request;
     /** The request's transaction header, from which the response's signature is derived. */
     private final SignedHeader header;
-    /** Called if the handler succeeds without a database or a call, which suggests that it uses an unwrapped pool. */
+    /** Called if the handler succeeds without using a database or making a call, which suggests an unwrapped pool. */
     private final Runnable onNoWork;
     /** The registry of this replica's holds. It also counts the threads that transactional requests occupy. */
     private final Holder holder;
@@ -96,7 +96,8 @@ public final class Incoming implements Joined {
 
             // An exception handler may have turned the handler's exception into a successful status. checkSuccess
             // allows that only if the request did not write, and such a request normally has nothing to prepare. A
-            // serializable run prepares even read-only branches, however, so it needs an explicit rollback.
+            // serializable run prepares even read-only branches, however, so in that case the request must be rolled
+            // back explicitly.
             boolean leavesNothing = !succeeded || (handlerError != null && request.run.terms.serializable());
             return leavesNothing ? rollBack() : response(prepare(), List.of(), false);
         });
@@ -209,7 +210,8 @@ public final class Incoming implements Joined {
             held.keepCall(held.branch.equals(watched), handlerIsRunning());
         }
 
-        // A held call has no receipts of its own, but the receipts from its calls must be able to commit together.
+        // A request in a hold has no receipts of its own. Check that the branches prepared by its outgoing calls can
+        // commit together.
         request.checkReceipts(List.of());
         request.end();
 

@@ -16,8 +16,8 @@ import java.util.function.Consumer;
  * Runs a service's callbacks in the background once the outcome is known. Services are not notified of the outcome, so
  * the watcher polls one of the request's prepared branches until it is settled.
  *
- * <p>A committed branch leaves a marker row behind. If the branch is no longer prepared and its marker is absent, it
- * has rolled back. Markers are eventually deleted, so this reasoning is valid only for a limited time.
+ * <p>A committed branch leaves a marker row behind. If the branch is no longer prepared and its marker is absent, the
+ * branch has rolled back. Markers are eventually deleted, so this reasoning is valid only for a limited time.
  */
 public final class OutcomeWatcher {
     /** The watchers whose callbacks have not finished yet. */

@@ -194,8 +194,8 @@ public final class Request {
     }
 
     /**
-     * Allows the request to use a database in which the run has another branch, which is normally an error. The
-     * database checks for such a branch when a new one begins, so this must precede the first statement.
+     * Allows the request to use a database in which the run already has a branch. The database normally rejects a
+     * second branch as soon as it begins, so call this method before the first statement.
      */
     public void declareIndependent() {
         synchronized (run) {
@@ -294,8 +294,8 @@ public final class Request {
 
     /**
      * Fails the run if it read and wrote one database in separate branches. Suppose that one call reads a balance of 10
-     * and the next writes 11. Without a hold, these are two database transactions, so even SERIALIZABLE would lose a
-     * concurrent update (L3).
+     * and the next writes 11. Without a hold, these are two database transactions, so an update made between them would
+     * be lost even at SERIALIZABLE (L3).
      *
      * <p>Only <em>protected reads</em> count, meaning reads at an isolation level that promises to prevent lost
      * updates.
@@ -336,7 +336,9 @@ public final class Request {
         branches.all().forEach(Branch::close);
     }
 
-    /** Takes over the callbacks of an earlier call in the hold. Local rollbacks have already been applied to them. */
+    /**
+     * Takes over the callbacks of an earlier call in the hold. They already account for that call's local rollbacks.
+     */
     private void inheritCallbacks(List<Consumer<Outcome>> callbacks) {
         callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));
     }

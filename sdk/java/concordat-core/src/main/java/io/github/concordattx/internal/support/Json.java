@@ -63,7 +63,7 @@ public record Json(Object value) {
         };
     }
 
-    /** Returns a nested field, such as "/details/reason". Its value is null if it is missing. */
+    /** Returns a nested field, such as "/details/reason". A missing field has a null value. */
     public Json at(String pointer) {
         Object found = value;
         for (String name : pointer.substring(1).split("/", -1)) {

@@ -39,7 +39,7 @@ public final class Timers {
         return thread;
     }
 
-    /** Returns the time of a monotonic clock. */
+    /** Returns the current time from a monotonic clock. */
     public static long now() {
         return System.nanoTime() / 1_000_000;
     }
@@ -79,7 +79,7 @@ public final class Timers {
         return new InterruptedIOException("the call was interrupted");
     }
 
-    /** Runs cleanup that an earlier interrupt must not prevent. */
+    /** Runs cleanup with the interrupt flag temporarily cleared, so that an earlier interrupt cannot abort it. */
     public static <T> T uninterrupted(Supplier<T> cleanup) {
         boolean interrupted = Thread.interrupted();
         try {

@@ -9,10 +9,10 @@ import java.util.Optional;
  * Records a request's outgoing calls. The log is purely diagnostic, and never affects the outcome. This class is
  * thread-safe.
  *
- * <p>The calls appear in the rollback reports that the console displays (L14). They also help to explain a
- * <em>second-call</em> failure, in which a run used one database in two separate database transactions (L3). The remedy
+ * <p>The calls appear in the rollback reports that the console displays. They also help to explain a
+ * <em>second-call</em> failure, in which a run used one database in two separate database transactions. The remedy
  * depends on whether the application called one service twice, two services share the database, or a proxy repeated a
- * call. Only the sender sees enough calls to tell these cases apart.
+ * call. Only the sender sees enough calls to tell these cases apart. See rules L3 and L14 in docs/design/libraries.
  */
 public final class CallLog {
     private static final String ONLY_HOLD = "Set the hold option on the caller's transaction (in Java, hold(true) or"
@@ -72,7 +72,7 @@ public final class CallLog {
 
         /**
          * Returns whether the call may have left a branch in a database that its response does not name. That is
-         * possible if the service holds a branch open, or is not a <em>leaf</em>, meaning a service that made no calls
+         * possible if the service holds a branch open or is not a <em>leaf</em>. A leaf is a service that made no calls
          * and used at most one pool.
          */
         private boolean mayHideBranch() {
@@ -111,8 +111,8 @@ public final class CallLog {
         Optional<Entry> first =
                 others.stream().filter(call -> call.hasUsed(participant)).findFirst();
         if (first.isPresent()) {
-            // If the run asked for holds, keep the service's own advice, because only the service knows why no hold
-            // helped.
+            // If the run asked for holds, keep the service's own advice, because only the service knows why the two
+            // calls did not share a branch.
             return run.holding == Holding.NOT_ASKED
                     ? Optional.of(adviceForPair(first.get().header, second.header))
                     : Optional.empty();
@@ -137,13 +137,13 @@ public final class CallLog {
     }
 
     /**
-     * Returns the remedy for a run that read the participant in one database transaction and wrote to it in another,
-     * which risks a lost update.
+     * Returns the remedy for a run that read from the participant in one database transaction and wrote to it in
+     * another, which risks a lost update.
      */
     public String adviceAfterProtectedRead(String participant) {
         List<Entry> users =
                 all().stream().filter(call -> call.hasUsed(participant)).toList();
-        if (users.size() < 2) { // The request itself has read or written.
+        if (users.size() < 2) { // This request did the read or the write itself.
             return Holding.adviceForSameDatabase();
         }
         return adviceForPair(users.get(0).header, users.get(users.size() - 1).header);

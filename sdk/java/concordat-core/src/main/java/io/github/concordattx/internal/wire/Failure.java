@@ -117,8 +117,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         }
 
         if (kind == Kind.SECOND_CALL) {
-            // Prefer the service's advice if the cause may lie in its hold, its own calls or its use of several pools,
-            // none of which the sender can see. The header value is "failed second-call PARTICIPANT".
+            // If the run uses holds, or the service made calls of its own or used several pools, only the service can
+            // see the cause, so prefer its advice. The header value is "failed second-call PARTICIPANT".
             boolean serviceKnowsMore = holding == Holding.ON || !header.leaf();
             String advice =
                     serviceKnowsMore && !header.reason().isEmpty() ? header.reason() : holding.adviceForSecondCall();
@@ -133,8 +133,9 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     /**
-     * Returns the failure to throw when the application attempts more work. For a conflict, it omits the database
-     * error. Otherwise, a handler that retries its local transaction on serialization failures would loop forever.
+     * Returns the failure to throw when the application attempts more work in a failed run. For a conflict, the result
+     * omits the database error. Otherwise, a handler that retries its local transaction on serialization failures would
+     * loop forever.
      */
     Failure forLaterWork() {
         if (!isConflict() || cause == null) {
@@ -170,7 +171,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return isConflict() || kind == Kind.SECOND_CALL ? 409 : 500;
     }
 
-    /** Creates the public exception. If the application threw an exception, pass it to become the cause. */
+    /** Creates the public exception. {@code thrown} is the application's exception, if any, and becomes the cause. */
     public ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
         return switch (kind) {

@@ -8,7 +8,10 @@ package io.github.concordattx.internal.wire;
  * gives in its situation.
  */
 public enum Holding {
-    /** The caller did not ask for holds. We cannot tell which service got the first call, so advise on both cases. */
+    /**
+     * The caller did not ask for holds. The advice covers both possible causes, because the library cannot tell whether
+     * the database was first used by the same service.
+     */
     NOT_ASKED("If both calls go to one service, set the hold option on the caller's transaction (in Java, hold(true) or"
             + " @ConcordatTransaction(hold = true)); every service in the call chain must allow holds. If two services,"
             + " or a service and the caller, use the same database, a hold does not help"),

@@ -17,8 +17,8 @@ import java.util.function.Consumer;
  */
 public final class RunState {
     /**
-     * Advice appended to the errors about a missing or ended transaction, because a background job that the request
-     * started is a common cause.
+     * Advice appended to the errors about a missing or ended transaction, because they are often caused by a background
+     * job that the request started.
      */
     public static final String JOB_ADVICE =
             "For a background job, use Concordat.afterCommit or a job queue in the database, because the request's rows"
@@ -50,7 +50,10 @@ public final class RunState {
     private String obstacleToSuccess;
     /** Why the run cannot commit, or null if it still can. A failure is never cleared. */
     private volatile Failure failure;
-    /** Whether a database or service was unable to take part. This affects only the report, not the outcome. */
+    /**
+     * Whether a database or service was unable to take part. This affects only the report to the cluster, not the
+     * outcome.
+     */
     private volatile boolean unavailable;
     /** Logs a warning, at most once per route or transaction name. */
     private volatile Consumer<String> warnings = remark -> {};
@@ -100,12 +103,15 @@ public final class RunState {
         warnings = log;
     }
 
-    /** Returns the milliseconds until the run times out, and at least 1. */
+    /** Returns the milliseconds until the run times out. The result is always at least 1. */
     public long timeLeft() {
         return Math.max(1, deadline - Timers.now());
     }
 
-    /** Returns how many milliseconds to wait for a busy connection, either in the pool or shared within a branch. */
+    /**
+     * Returns how many milliseconds to wait for a pooled connection, or for a branch's shared connection to become
+     * free.
+     */
     public long connectionTimeout() {
         return Math.max(MIN_POOL_WAIT, terms.lockTimeout());
     }
@@ -153,7 +159,10 @@ public final class RunState {
         return fail(Failure.rollbackOnly(message, null));
     }
 
-    /** Makes the run rollback-only unless it has already failed. Use this for errors that may be mere symptoms. */
+    /**
+     * Makes the run rollback-only unless it has already failed. Use this for errors that an earlier failure may have
+     * caused.
+     */
     public synchronized void failUnlessFailed(String message, Throwable cause) {
         if (failure == null) {
             fail(Failure.rollbackOnly(message, cause));
@@ -174,8 +183,8 @@ public final class RunState {
 
     /**
      * Returns whether the caller should receive the run's failure instead of the function's exception. The application
-     * may have wrapped a conflict in its own exception, which must still trigger a retry. If the failure only records
-     * that a nested function threw, the function's exception is more useful.
+     * may have wrapped a conflict in its own exception, and the conflict must still trigger a retry. If the failure
+     * only records that a nested function threw, the function's exception is more useful.
      */
     public synchronized boolean failureOverrides(Throwable thrown) {
         return failure != null && !failedInNestedFunction && thrown instanceof Exception;

@@ -26,7 +26,7 @@ public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String co
     static final String SEPARATOR = ";sig=";
 
     /**
-     * Returns a copy that forbids the service to redirect. It is used for a client that might follow a redirect by
+     * Returns a copy that tells the service not to redirect. It is used for a client that might follow a redirect by
      * itself, which would lose the receipts in the redirect response.
      */
     public SignedHeader withNoRedirect(String method) {

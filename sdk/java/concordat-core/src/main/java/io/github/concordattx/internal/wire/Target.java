@@ -31,7 +31,8 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
     }
 
     /**
-     * Returns whether the status asks to repeat the request elsewhere. In contrast, 302 and 303 often follow a write.
+     * Returns whether the status tells the client to repeat the request elsewhere, which implies that no work was done.
+     * Statuses 302 and 303 do not qualify, because they often follow a write.
      */
     public static boolean isRedirectWithoutWork(int status) {
         return status == 301 || status == 307 || status == 308;
@@ -54,7 +55,7 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
         return authority.substring(authority.lastIndexOf('@') + 1);
     }
 
-    /** Returns whether an RPC got no response. Dubbo and gRPC report that as a status, where HTTP clients throw. */
+    /** Returns whether an RPC got no response. Dubbo and gRPC report that as a status, whereas HTTP clients throw. */
     public boolean gaveNoResponse(int status, ResponseHeader header) {
         return isRpc() && status == 503 && header.equals(ResponseHeader.MISSING);
     }

@@ -19,7 +19,10 @@ public record Ticket(String service, String state) {
     public static final String NAME = "[A-Za-z0-9._-]{1,64}";
     /** The maximum number of services that can have a hold in one run. */
     public static final int MAX_IN_RUN = 32;
-    /** The service is further up the call chain. A call back to it cannot use its hold, which is still occupied. */
+    /**
+     * The service is further up the call chain. If A calls B and B calls A, A's first request is still using the hold,
+     * so the second request cannot use it.
+     */
     public static final String BUSY = "busy";
     /** The service has prepared the hold and returned its receipts. */
     public static final String DONE = "done";

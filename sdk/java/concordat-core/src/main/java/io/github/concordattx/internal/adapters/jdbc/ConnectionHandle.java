@@ -50,12 +50,14 @@ public final class ConnectionHandle implements InvocationHandler {
     public static Connection open(Pool pool, boolean strict) throws SQLException {
         Context context = Context.current();
 
-        // An id generator gets an unwrapped connection. If its reservation rolled back, ids would be handed out twice.
+        // An id generator gets an unwrapped connection. It reserves a block of ids in a table, and if that reservation
+        // were rolled back with the run, the same ids would be handed out twice.
         if (context != null && context.joined() && IdGenerators.isCalling(pool, context.request().classLoader)) {
             return pool.dataSource.getConnection();
         }
 
-        // A plain pool's connections are interchangeable, so inside a run the branch's connection can serve them all.
+        // In a plain pool, all connections have the same database, user and settings, so inside a run the branch's
+        // connection can stand in for any of them.
         if (pool.isPlain()) {
             return new ConnectionHandle(new Handle(pool, null), strict).connect();
         }
@@ -92,8 +94,8 @@ public final class ConnectionHandle implements InvocationHandler {
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
-            // A thread without a context must not silently commit outside the transaction. Unless the run has returned
-            // to its caller or the work is marked as outside work, stay in the session, which rejects statements once
+            // A thread without a context must not silently commit outside the transaction. Keep using the session
+            // unless the run has returned to its caller or this is outside work. The session rejects statements once
             // its request has ended.
             if (request == null && !Context.isOutside() && !owner.hasReturnedToCaller()) {
                 return session; // The connection was passed to another thread, or kept after its request.

@@ -119,8 +119,8 @@ final class FirstStatement {
     }
 
     /**
-     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, it also matches
-     * characters inside literals and comments, but a false match only costs a round trip.
+     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, it searches the raw SQL,
+     * including literals and comments. A false match merely disables the optimization, at the cost of a round trip.
      */
     private boolean isSingleAndFullyBound() {
         long placeholders = sql.chars().filter(c -> c == '?').count();

@@ -65,9 +65,9 @@ final class IdGenerators {
 
         /**
          * Looks for the type in the class loaders of the library, the request and the current thread. A container may
-         * share this library among applications that bundle their own frameworks. It sets the context class loader on
-         * its own threads, but the request may have been propagated to the JDK's common pool, where that loader is not
-         * set.
+         * share this library among applications that bundle their own frameworks. In that case, only the application's
+         * loader can find the type. That is normally the thread's context class loader, but not in the JDK's common
+         * pool, so the request's loader is checked too.
          */
         boolean isPresent(ClassLoader ofRequest) {
             return found.computeIfAbsent(IdGenerators.class.getClassLoader(), this::isIn)

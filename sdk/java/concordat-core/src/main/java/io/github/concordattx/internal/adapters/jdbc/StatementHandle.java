@@ -28,7 +28,7 @@ final class StatementHandle implements InvocationHandler {
     private static final Set<String> MOVES = Set.of("next", "previous", "first", "last", "absolute", "relative");
 
     private final ConnectionHandle handle;
-    /** The session that created the statement, or null if it was created outside a run, on {@code connection}. */
+    /** The session that created the statement, or null if it was created on {@code connection} outside a run. */
     private final Session origin;
 
     private final Connection connection;
@@ -37,7 +37,10 @@ final class StatementHandle implements InvocationHandler {
     private final String prepared;
     /** Non-null only if the statement may be sent together with the SQL that begins its branch. */
     private final FirstStatement first;
-    /** Bound values by parameter index. They may supply a setting's name or scope, as in set_config(?, ?, ?). */
+    /**
+     * Bound values by parameter index. The SQL scanner needs them to find the setting's name and scope in a call such
+     * as set_config(?, ?, ?).
+     */
     private final Map<Integer, String> parameters = new HashMap<>();
 
     private final List<String> batch = new ArrayList<>();

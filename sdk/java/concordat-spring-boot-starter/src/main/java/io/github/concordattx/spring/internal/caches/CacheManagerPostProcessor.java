@@ -20,7 +20,7 @@ import org.springframework.util.ClassUtils;
 import org.springframework.util.ConcurrentReferenceHashMap;
 
 /**
- * Proxies every cache so that it acts as a {@link TransactionalCache} inside a run. The proxy decides on each
+ * Proxies every cache so that it acts as a {@link TransactionalCache} inside a run. The proxy checks for a run on every
  * operation, so this also works for caches that a bean looked up at startup.
  */
 public final class CacheManagerPostProcessor implements BeanPostProcessor {
@@ -42,7 +42,7 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
     private CacheManager wrapCaches(CacheManager manager) {
         return BeanProxies.intercept(manager, "getCache", call -> {
             Object result = call.proceed();
-            // One manager may return the caches of another.
+            // One manager may return another manager's caches, which are already proxied.
             return result instanceof Cache cache && !(cache instanceof BeanProxies.Intercepted)
                     ? proxies.computeIfAbsent(cache, this::wrap)
                     : result;
@@ -74,8 +74,8 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
     }
 
     /**
-     * Creates a subclass proxy where possible, because metrics and applications downcast caches. This avoids
-     * ProxyFactory, which would log warnings about each cache's final getters.
+     * Creates a subclass proxy where possible, because metrics and applications downcast caches. ProxyFactory is not
+     * used, because it would log warnings about each cache's final getters.
      */
     private static Cache proxy(Cache cache, InvocationHandler handler) {
         Class<?>[] interfaces = {Cache.class, BeanProxies.Intercepted.class};

@@ -26,8 +26,8 @@ import org.springframework.util.ClassUtils;
  * local commit. This class is public only for {@link ServiceLoader}.
  *
  * <p>As in {@link TransactionalCache}, an update becomes an eviction, which is repeated once the outcome is known.
- * Unlike Spring's caches, these are never read or populated inside a run: asking the database for each entity whether
- * the run has written would cost more than the cache saves.
+ * Unlike Spring's caches, these are never read or populated inside a run: each entity lookup would need a query to
+ * check whether the run has written, which would cost more than the cache saves.
  *
  * <p>The proxies wrap the interfaces between Hibernate and its cache provider. They match methods by name, so that one
  * jar supports Hibernate 6 and 7.
@@ -113,8 +113,8 @@ public final class HibernateCaches implements ServiceContributor {
 
     /**
      * Caches a loaded row unless it may be stale. A transaction whose snapshot predates a run's commit still reads the
-     * old row after the eviction. Hibernate normally rejects such a row by comparing it with the unlock timestamp, but
-     * runs take no cache locks.
+     * old row after the eviction. Hibernate normally rejects such a row by comparing the transaction's start time with
+     * the time when the cache entry was unlocked, but runs take no cache locks.
      */
     private static Object putIfCurrent(
             CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)

@@ -12,8 +12,9 @@ import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.util.Assert;
 
 /**
- * Rejects MyBatis's second-level cache, which is populated and cleared at the local commit. The library cannot defer
- * that to the global commit, because statements keep their cache in a private field and nested selects bypass plugins.
+ * Rejects MyBatis's second-level cache, which is populated and cleared at the local commit, when the run can still roll
+ * back. The library cannot defer those updates until the global commit, because statements keep their cache in a
+ * private field and nested selects bypass plugins.
  */
 public final class MyBatisCaches implements Interceptor {
     private final Configuration configuration;
@@ -22,7 +23,7 @@ public final class MyBatisCaches implements Interceptor {
         this.configuration = configuration;
     }
 
-    /** Throws IllegalStateException if any session factory caches data from a data source that takes part. */
+    /** Throws IllegalStateException if any session factory caches data from a participating data source. */
     public static void refuse(ListableBeanFactory beans, Predicate<DataSource> takesPart) {
         for (SqlSessionFactory factory :
                 beans.getBeansOfType(SqlSessionFactory.class).values()) {

@@ -8,8 +8,8 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
 
 /**
- * Tracks the keys in one Hibernate cache region whose rows a run has changed, until this process learns the run's
- * outcome.
+ * Tracks the keys of changed rows in one Hibernate cache region. A key is tracked from the time a run changes its row
+ * until this process learns the run's outcome.
  *
  * <p>These keys must not be served from the cache. A service learns of a commit later than its caller does, so the
  * caller's next request could otherwise get the old value of a row that it has just updated.

@@ -9,9 +9,9 @@ import org.springframework.cache.Cache;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * The view of a Spring cache from inside a run. Once the request has written, it bypasses the cache: reading would miss
- * its own changes, and populating would publish them before the commit. For example, a {@code @CachePut} of a new price
- * only evicts the old price, because the run may still roll back.
+ * The view of a Spring cache from inside a run. Once the request has written to a database, it bypasses the cache:
+ * cached values would not reflect its changes, and caching new values would publish those changes before the commit.
+ * For example, a {@code @CachePut} of a new price only evicts the old price, because the run may still roll back.
  *
  * <p>The cache is also bypassed if the request may see the uncommitted writes of an earlier call in a hold, or if the
  * run is serializable; see {@link Concordat#mustBypassCaches}.
@@ -33,7 +33,8 @@ final class TransactionalCache implements Cache {
     }
 
     /**
-     * Returns whether a value may be cached. In a read-write local transaction, it may contain unflushed ORM changes.
+     * Returns whether a value may be cached. Caching is unsafe in a read-write local transaction, where the value may
+     * contain unflushed ORM changes.
      */
     private static boolean mayFill() {
         boolean mayHaveUnflushedChanges = SpringHook.TRANSACTIONS
@@ -68,7 +69,7 @@ final class TransactionalCache implements Cache {
         return lookUp(key, () -> target.get(key, type));
     }
 
-    /** Calls the loader here instead of in the target cache, because its result must not be cached if it writes. */
+    /** Calls the loader directly, because the target would cache the result even if the loader wrote to a database. */
     @Override
     @SuppressWarnings("unchecked")
     public <T> T get(Object key, Callable<T> loader) {
@@ -94,7 +95,7 @@ final class TransactionalCache implements Cache {
         return lookUp(key, () -> target.retrieve(key));
     }
 
-    /** Bypasses the cache. The value may arrive on another thread, where the run's writes cannot be checked. */
+    /** Bypasses the cache. The value may arrive on another thread, which cannot tell whether the run has written. */
     @Override
     public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
         return loader.get();
@@ -108,7 +109,7 @@ final class TransactionalCache implements Cache {
         if (mayFill()) {
             target.put(key, value);
         } else if (!followsMiss || Concordat.hasWritten()) {
-            // The value cannot be cached yet, but it may represent an update, so the old entry has to go.
+            // The value cannot be cached yet, but it may represent an update, so the old entry must be evicted.
             evict(key);
         }
     }

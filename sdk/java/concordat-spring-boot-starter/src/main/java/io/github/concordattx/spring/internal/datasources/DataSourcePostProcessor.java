@@ -54,7 +54,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         this.properties = properties;
         this.beans = beans;
 
-        // The library recognizes Hibernate's id generators by this interface. Without it, ids could be used twice.
+        // The library recognizes Hibernate's id generators by this interface. An unrecognized generator's writes would
+        // roll back with the run, so it could issue the same ids twice.
         Assert.state(
                 !ClassPath.has("org.hibernate.Session")
                         || ClassPath.has("org.hibernate.resource.transaction.spi.IsolationDelegate"),
@@ -130,8 +131,9 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
                 .withPlainPool(options.plainPool());
         DataSource wrapper = lenient.withStrict(options.strict());
 
-        // NOT_SUPPORTED code expects its writes to commit on their own, which they would not do in a branch. Spring
-        // does not notify transaction listeners of that mode, so check whenever a connection is requested.
+        // Code with NOT_SUPPORTED propagation expects its writes to commit on their own, which they would not do in a
+        // branch. Spring does not notify transaction listeners of that mode, so check whenever a connection is
+        // requested.
         boolean refusesSuspension = ClassPath.SPRING_JDBC && properties.suspension() != SuspensionMode.JOIN;
         return redirect(source, () -> {
             if (refusesSuspension && LocalTransactions.isSuspendedInRun()) {

@@ -9,11 +9,17 @@ import java.util.function.UnaryOperator;
 import javax.sql.DataSource;
 import org.springframework.util.ConcurrentReferenceHashMap;
 
-/** Wraps the pools behind the dynamic-datasource library's router, which creates them from properties, not as beans. */
+/**
+ * Wraps the pools behind the dynamic-datasource library's router. They need special handling because the router creates
+ * them from configuration properties, so they are not beans.
+ */
 final class DynamicDataSources {
     private final DynamicRoutingDataSource router;
     private final UnaryOperator<DataSource> wrap;
-    /** One wrapper per pool, even if it also appears in a group. Two would create two branches in one database. */
+    /**
+     * The wrapper for each pool. A pool that also appears in a group reuses its wrapper, because a second wrapper would
+     * create a second branch in the same database.
+     */
     private final Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
 
     private DynamicDataSources(DynamicRoutingDataSource router, UnaryOperator<DataSource> wrap) {
@@ -22,7 +28,8 @@ final class DynamicDataSources {
     }
 
     /**
-     * Wraps the router's pools. Returns null for any other class, including subclasses, which may route differently.
+     * Wraps the router's pools. Returns null unless the class of {@code source} is exactly
+     * {@code DynamicRoutingDataSource}, because a subclass may route differently.
      */
     static DataSource wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
         if (source.getClass() != DynamicRoutingDataSource.class) {

@@ -25,7 +25,7 @@ import org.springframework.util.AntPathMatcher;
 /** Configures the Dubbo and gRPC adapters with the application's service and routes. */
 @Configuration(proxyBeanMethods = false)
 final class RpcConfiguration {
-    /** Matches RPC methods as POST routes. This avoids PathPattern, because a provider may not have spring-web. */
+    /** Treats RPC methods as POST routes. PathPattern is not used because it needs spring-web, which may be absent. */
     private static Function<String, Route> routes(ConcordatProperties properties) {
         Map<String, Route> rules = new LinkedHashMap<>();
         for (ConcordatProperties.RouteOverride entry : properties.routes()) {
@@ -58,7 +58,7 @@ final class RpcConfiguration {
     private record DubboLifecycle(ConfigurableListableBeanFactory beans, ConcordatProperties properties)
             implements SmartInitializingSingleton, ApplicationListener<ContextClosedEvent>, Ordered {
 
-        /** Configures the filters before the context refresh, at which Dubbo exports its providers. */
+        /** Configures the filters before Dubbo exports its providers at the end of the context refresh. */
         @Override
         public void afterSingletonsInstantiated() {
             // The bean is missing if Dubbo is on the class path but not in use.

@@ -53,7 +53,7 @@ public final class ServiceConfiguration {
         return "onRefresh".equalsIgnoreCase(SpringProperties.getProperty(DefaultLifecycleProcessor.EXIT_PROPERTY_NAME));
     }
 
-    /** Derives a valid service name. Spring allows any application name, so sanitize it instead of failing startup. */
+    /** Derives a service name from the Spring application name, sanitizing it so that startup does not fail. */
     public static String applicationName(Environment environment) {
         String name = environment.getProperty("spring.application.name", "").replaceAll("[^A-Za-z0-9._-]", "-");
         return name.isEmpty() ? null : name.substring(0, Math.min(name.length(), MAX_NAME));

@@ -36,9 +36,9 @@ import org.springframework.web.util.pattern.PathPatternParser;
 /**
  * Installs the servlet filters that let the application join its callers' transactions.
  *
- * <p>A request passes through three filters. The first answers the signed OPTIONS request with which a caller prepares
- * or rolls back a hold, before a security filter can reject it. The second marks the work of the following filters as
- * outside work. The third, {@link ConcordatFilter}, joins the transaction after authentication.
+ * <p>A request passes through three filters. The first handles the signed OPTIONS requests that prepare or roll back a
+ * hold, so that no security filter can reject them. The second marks the work of the following filters as outside work.
+ * The third, {@link ConcordatFilter}, joins the transaction after authentication.
  */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
@@ -116,7 +116,7 @@ public final class ServletConfiguration {
     FilterRegistrationBean<Filter> concordatOutsideWorkFilter(ListableBeanFactory beans) {
         boolean testMode = TestModeConfiguration.isOn(beans);
         FilterRegistrationBean<Filter> registration = new FilterRegistrationBean<>((request, response, chain) -> {
-            if (testMode && Concordat.inTransaction()) { // ConcordatFilter must see the run in which MockMvc is called.
+            if (testMode && Concordat.inTransaction()) { // A MockMvc call: keep the run visible to ConcordatFilter.
                 chain.doFilter(request, response);
                 return;
             }

@@ -54,7 +54,10 @@ public final class BeanProxies {
         return type.cast(factory.getProxy());
     }
 
-    /** Adapts the objects built by a builder or its clones. Waiting for build() lets the application configure them. */
+    /**
+     * Applies {@code adapt} to every object that a builder or its clones build. This happens after {@code build()}, so
+     * the application can still configure the builder.
+     */
     public static <T> T afterBuild(T builder, Class<T> type, UnaryOperator<Object> adapt) {
         if (builder instanceof Intercepted) {
             return builder;
@@ -68,8 +71,8 @@ public final class BeanProxies {
     }
 
     /**
-     * Copies final fields, such as a router's tenant map, to the proxy. Final methods and direct field access cannot be
-     * intercepted, and would otherwise see uninitialized fields.
+     * Copies final fields, such as a routing data source's tenant map, to the proxy. Final methods and direct field
+     * access cannot be intercepted, and would otherwise see uninitialized fields.
      */
     public static void shareFinalFields(Object bean, Object proxy) {
         ReflectionUtils.doWithFields(

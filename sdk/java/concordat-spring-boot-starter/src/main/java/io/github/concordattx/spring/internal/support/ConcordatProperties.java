@@ -68,9 +68,9 @@ public record ConcordatProperties(
      * @param isolation Isolation level in this service's databases.
      * @param maxTimeout Upper limit on the timeout that a caller can request, at most 60 s.
      * @param independent Whether requests may share a database with other branches of their transaction, as when two
-     *     services use the same database. Such branches cannot see each other's writes, wait for each other's locks,
-     *     and can lose updates.
-     * @param name Service name that identifies its holds. Defaults to spring.application.name.
+     *     services use the same database. Such branches can block on each other's locks, can lose updates, and cannot
+     *     see each other's writes.
+     * @param name Name of this service, used to identify its holds. Defaults to spring.application.name.
      * @param maxHolds Maximum number of connections per pool that can be held between calls, or 0 to disable holds.
      *     Defaults to three quarters of the pool size.
      * @param threads Number of requests that the server can handle concurrently. Defaults to the server's configured
@@ -130,7 +130,7 @@ public record ConcordatProperties(
      *
      * @param enabled Whether the data source takes part in transactions. If false, its statements always commit on
      *     their own. For a routing data source, this applies to all target pools that are not beans.
-     * @param participant Participant name, if the database is registered under several.
+     * @param participant Participant name, if the database is registered under several names.
      * @param strict Whether to reject statements that may have lost their transaction context. Applies after startup.
      * @param plainPool Whether to accept an unrecognized pool class. Enable this only if all its connections use the
      *     same database, user and settings.
@@ -140,7 +140,8 @@ public record ConcordatProperties(
     }
 
     /**
-     * Binds the properties directly, for post-processors and advisors, which are created before the properties bean.
+     * Binds the properties directly. Post-processors and advisors need this because they are created before the
+     * properties bean.
      */
     public static ConcordatProperties bind(Environment environment) {
         return Binder.get(environment).bindOrCreate("concordat", ConcordatProperties.class);

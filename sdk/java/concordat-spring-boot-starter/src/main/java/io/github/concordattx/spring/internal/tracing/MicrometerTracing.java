@@ -16,7 +16,7 @@ import org.springframework.beans.factory.BeanFactory;
 
 /** Records transactions and requests as Micrometer observations, which the application's tracer turns into spans. */
 public record MicrometerTracing(ObservationRegistry registry, Tracer tracer, Propagator propagator) implements Tracing {
-    /** Returns this adapter if the application has configured Micrometer Tracing. */
+    /** Returns an instance if the application has configured Micrometer Tracing. */
     public static Optional<Tracing> find(BeanFactory beans) {
         ObservationRegistry registry =
                 beans.getBeanProvider(ObservationRegistry.class).getIfUnique();

@@ -56,7 +56,7 @@ final class BrokerTransactions implements TransactionSynchronization {
             try {
                 return session != null && session.getTransacted();
             } catch (JMSException e) {
-                return true; // When in doubt, fail rather than announce work that may roll back.
+                return true; // When in doubt, fail rather than send messages about work that may roll back.
             }
         }
     }

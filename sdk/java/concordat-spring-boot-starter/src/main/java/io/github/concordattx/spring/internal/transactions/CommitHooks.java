@@ -22,7 +22,7 @@ import org.springframework.util.ClassUtils;
  * never commits.
  */
 final class CommitHooks implements TransactionSynchronization {
-    /** The class names from {@code concordat.cleanup-synchronizations}, which may run at the local commit. */
+    /** The classes listed in {@code concordat.cleanup-synchronizations}. They may run at the local commit. */
     private final List<String> cleanupClasses;
     /** The application's task decorators, which copy thread-bound state to another thread. */
     private final TaskDecorator decorator;
@@ -81,8 +81,8 @@ final class CommitHooks implements TransactionSynchronization {
     }
 
     /**
-     * Wraps each commit hook in {@link Deferred}. Spring cannot replace one synchronization, so all are registered
-     * anew.
+     * Wraps each commit hook in {@link Deferred}. Spring has no way to replace a single synchronization, so this method
+     * clears them all and registers them again.
      */
     private void deferHooks() {
         List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
@@ -95,8 +95,8 @@ final class CommitHooks implements TransactionSynchronization {
 
     /**
      * Returns whether a synchronization is a commit hook. Spring uses the same interface for resource cleanup, which
-     * cannot be deferred. A hook either overrides afterCommit, or belongs to a {@code @TransactionalEventListener},
-     * whose non-public class is recognized by its package.
+     * cannot be deferred. A hook either overrides afterCommit or belongs to a {@code @TransactionalEventListener}.
+     * Spring's class for the latter is not public, so it is recognized by its package.
      */
     private static boolean isCommitHook(TransactionSynchronization s) {
         if (s instanceof CommitHooks || s instanceof ResourceHolderSynchronization) {
@@ -130,7 +130,8 @@ final class CommitHooks implements TransactionSynchronization {
         }
 
         /**
-         * Propagates the tenant or user to the hook, as for {@code @Async}. In a service, hooks run on another thread.
+         * Returns the hook with this thread's state, such as the tenant or user, attached as it would be for an
+         * {@code @Async} method. This is necessary because a service runs its hooks on another thread.
          */
         private Consumer<Outcome> withThreadState() {
             Thread origin = Thread.currentThread();

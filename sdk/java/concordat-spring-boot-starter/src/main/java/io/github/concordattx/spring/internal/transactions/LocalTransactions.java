@@ -13,16 +13,16 @@ import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * Adapts the transactions of one Spring transaction manager, such as those of {@code @Transactional} methods, to a run.
- * Inside a run, these local transactions are only savepoints, and their work can still roll back after Spring considers
- * it committed. This listener handles three consequences of that.
+ * Makes a Spring transaction manager safe to use inside a run. In a run, local transactions, such as those started by
+ * {@code @Transactional}, are only savepoints, and their work can still roll back after Spring considers it committed.
+ * This listener handles three consequences of that.
  *
- * <p>First, nothing may announce the work at the local commit. {@link CommitHooks} defers after-commit hooks until the
- * global commit, and {@link BrokerTransactions} rejects JMS, AMQP and Kafka transactions, which would deliver their
+ * <p>First, a local commit must not trigger external side effects. {@link CommitHooks} defers after-commit hooks until
+ * the global commit, and {@link BrokerTransactions} rejects JMS, AMQP and Kafka transactions, which would deliver their
  * messages too early.
  *
  * <p>Second, a local rollback cannot undo a call to another service. The listener reports each rollback to the run,
- * which then refuses to commit if the transaction had called a service that wrote.
+ * which then refuses to commit if the transaction called a service that wrote data.
  *
  * <p>Third, the propagation modes REQUIRES_NEW and NOT_SUPPORTED suspend the outer transaction so that their writes
  * survive its rollback, which a savepoint cannot provide. {@link Suspension} intercepts annotated methods with these
@@ -46,8 +46,8 @@ public final class LocalTransactions implements TransactionExecutionListener {
      * The message broker sessions that were bound to this thread before the transaction began, such as the session of a
      * message listener. They do not commit with the transaction, so they are allowed.
      *
-     * <p>This variable carries the list from {@link #beforeBegin} to {@link #afterBegin}. Reading it in afterBegin
-     * would be too late: if this is a broker's transaction manager, it has bound a new session by then.
+     * <p>This variable carries the list from {@link #beforeBegin} to {@link #afterBegin}. Collecting the sessions in
+     * afterBegin would be too late: if this is a broker's transaction manager, it has bound a new session by then.
      */
     private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
@@ -65,7 +65,7 @@ public final class LocalTransactions implements TransactionExecutionListener {
     }
 
     /**
-     * Returns this thread's open transactions. It first removes any that have completed unnoticed, because Spring does
+     * Returns this thread's open transactions. Completed transactions must be removed first, because Spring does
      * not notify listeners if a synchronization throws a TransactionException before the commit.
      */
     private static Collection<Open> unfinished() {
@@ -75,7 +75,7 @@ public final class LocalTransactions implements TransactionExecutionListener {
 
     /**
      * Returns whether this thread is in a run, and is executing NOT_SUPPORTED code that may write. The data source
-     * calls this method in order to refuse such code a connection.
+     * calls this method so that it can refuse to give that code a connection.
      *
      * <p>Spring does not tell listeners about NOT_SUPPORTED, so the mode must be inferred: a transaction has begun on
      * this thread and has not ended, yet no transaction is active. The same is briefly true while REQUIRES_NEW begins

@@ -28,9 +28,9 @@ final class OrdinaryCallback implements TransactionSynchronization {
     /**
      * Registers the callback with this thread's Spring transaction, and returns false if there is none to wait for.
      *
-     * <p>That is the case if the transaction has already completed. It is also the case in {@code Concordat.outside},
-     * where the thread may still have a transaction that belongs to a run. Outside work does not depend on that
-     * transaction, which is recognized by its {@link CommitHooks}.
+     * <p>It also returns false if the transaction has already completed, or if it has {@link CommitHooks} and therefore
+     * belongs to a run. The latter can happen inside {@code Concordat.outside}, whose work must not wait for the run's
+     * transaction.
      */
     static boolean register(Consumer<Outcome> callback) {
         if (!TransactionSynchronizationManager.isSynchronizationActive()

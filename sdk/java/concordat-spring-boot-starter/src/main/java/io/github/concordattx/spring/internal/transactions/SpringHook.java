@@ -60,9 +60,7 @@ public final class SpringHook implements FrameworkHook {
         return result;
     }
 
-    /**
-     * Makes a callback that was registered outside a run wait for this thread's Spring transaction, if there is one.
-     */
+    /** Outside a run, defers the callback until this thread's Spring transaction ends, if there is one. */
     @Override
     public boolean followLocalTransaction(Consumer<Outcome> callback) {
         return inLocalTransaction() && OrdinaryCallback.register(callback);

@@ -47,7 +47,7 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         return advisor;
     }
 
-    /** Skips {@code @ConcordatTransaction} methods, which always take part regardless of the property. */
+    /** Skips {@code @ConcordatTransaction} methods, which always take part regardless of the suspension mode. */
     @Override
     public boolean matches(Method method, Class<?> type) {
         TransactionAttribute attribute = attributes.getTransactionAttribute(method, type);
@@ -58,7 +58,10 @@ public final class Suspension extends StaticMethodMatcherPointcut {
                 || attribute.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED;
     }
 
-    /** Rejects a TransactionTemplate. COMMIT_ALONE cannot apply, because there is no method call to intercept. */
+    /**
+     * Rejects a TransactionTemplate that uses REQUIRES_NEW or NOT_SUPPORTED. COMMIT_ALONE cannot apply, because there
+     * is no method call to intercept.
+     */
     public static RuntimeException refuseTemplate(String propagation) {
         return refuse("Work with " + propagation);
     }

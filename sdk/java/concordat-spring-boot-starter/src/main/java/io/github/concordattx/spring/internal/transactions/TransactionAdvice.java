@@ -34,7 +34,9 @@ import org.springframework.util.ReflectionUtils;
 
 /** Intercepts methods annotated with {@link ConcordatTransaction} and runs them as transactions. */
 public final class TransactionAdvice implements MethodInterceptor {
-    /** Wraps the {@code @Transactional} advice, so that each retry gets a new local transaction. */
+    /**
+     * Places this advice outside the {@code @Transactional} advice, so that each retry gets a new local transaction.
+     */
     static final int ORDER = Ordered.LOWEST_PRECEDENCE - 1;
 
     private static final Pointcut ANNOTATED = new ComposablePointcut(
@@ -64,7 +66,7 @@ public final class TransactionAdvice implements MethodInterceptor {
 
     /** Validates all annotations at startup instead of on each call. Lazy beans are not instantiated. */
     public static void checkAnnotations(ConfigurableListableBeanFactory beans, Environment environment) {
-        // Used only to validate options, since a test may have mocked the real client.
+        // Validate the options with a throwaway client, because a test may have mocked the real one.
         Concordat anyClient = new TestMode().client();
 
         for (String name : beans.getBeanNamesForType(Object.class, true, false)) {
@@ -114,7 +116,7 @@ public final class TransactionAdvice implements MethodInterceptor {
     private static Ending run(MethodInvocation call, Definition definition) throws Throwable {
         Object value;
         try {
-            // Clone the invocation, because it can traverse the remaining advice only once and a retry needs it again.
+            // Clone the invocation, because it can proceed only once and a retry must run the advice chain again.
             value = ((ProxyMethodInvocation) call).invocableClone().proceed();
         } catch (Throwable e) {
             if (definition.noRollbackFor.stream().anyMatch(type -> type.isInstance(e))) {

@@ -34,7 +34,8 @@ public final class TransactionConfiguration {
     @Bean
     static BeanPostProcessor concordatTransactionManagerPostProcessor(
             Environment environment, ObjectProvider<TaskDecorator> decorators) {
-        // Deferred commit hooks may run on another thread. The application's decorators carry its thread state there.
+        // Commit hooks are deferred until the run's outcome is known, and may then run on another thread. The
+        // application's task decorators propagate thread-local state to that thread.
         TaskDecorator all =
                 task -> new CompositeTaskDecorator(decorators.orderedStream().toList()).decorate(task);
         ConcordatProperties properties = ConcordatProperties.bind(environment);
