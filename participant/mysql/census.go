@@ -88,7 +88,7 @@ func (m *manager) Collectors() []prometheus.Collector {
 		counter("detached_total", "Prepared branches that the agent could settle only after waiting for their session to end.", m.detached.Load),
 		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
 			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
-		gauge("connections", "Connections of running branches.", func() int { return m.branches.Stats().OpenConnections }),
+		gauge("connections", "Connections in use by running branches.", func() int { return m.branches.Stats().OpenConnections }),
 		&sqldb.CensusCollector{Database: m},
 	}
 }

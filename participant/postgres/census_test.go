@@ -53,7 +53,7 @@ func TestCensus(t *testing.T) {
 		t.Errorf("capacity %d, horizon %q", c.GetCapacity(), c.GetHorizon())
 	}
 	text := `
-# HELP concordat_database_blocked_sessions Database sessions blocked by a prepared transaction. In MariaDB and MySQL, 0 unless exactly one is prepared.
+# HELP concordat_database_blocked_sessions Database sessions blocked by a prepared transaction. In MariaDB and MySQL, reported only while exactly one transaction is prepared, because the server does not identify the blocker.
 # TYPE concordat_database_blocked_sessions gauge
 concordat_database_blocked_sessions{whose="foreign"} 0
 concordat_database_blocked_sessions{whose="other_cluster"} 0

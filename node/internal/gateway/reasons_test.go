@@ -79,7 +79,7 @@ HTTP errors have two more fields:
 - ` + "`details.action`" + ` tells the caller what to do next. The tables below are grouped by the action that follows a failed *Submit*, the request that commits a transaction.
 - ` + "`details.rejected`" + ` is true if this request certainly had no effect. It says nothing about an earlier request whose response was lost, which may still have committed.
 
-A proxy can deliver a request twice, and one copy may succeed although the other failed. A node therefore does not report a request as rejected while there is no leader. The same applies when an interactive transaction meets a temporary condition such as overload, which the tables show as "unless interactive".
+A proxy can deliver a request twice, and one copy may succeed although the other failed. For example, the first copy may fail during an election, and the second reach the new leader. A node therefore does not report a request as rejected while there is no leader. The same applies when an interactive transaction meets a temporary condition such as overload, which the tables show as "unless interactive".
 
 The tables give the usual HTTP status of each reason. A few errors use a more specific status.
 `
@@ -91,7 +91,7 @@ var errorSections = []struct {
 	{resend, "Wait briefly, and send the same request again. Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request); without one, an unknown outcome has the action `FAIL`."},
 	{retry, "Resending this request will never succeed. You can run the transaction again from the start, with a new [`since`](../guides/http.md#id-retention), if you know that it did not commit: either every Submit was rejected, or a *Release* (the request that abandons a run) returned `ABORT`. Otherwise, its outcome is unknown.\n" +
 		"After any call other than Submit, the action is `FAIL`."},
-	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [checks the id](../design/libraries/caller.md#l10-idempotency-keys)."},
+	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [looks up the outcome of the transaction that already has that id](../design/libraries/caller.md#l10-idempotency-keys)."},
 }
 
 // docs/reference/errors.md has every reason of package rpc, with its comment, its statuses and what to do.

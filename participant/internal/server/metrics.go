@@ -47,7 +47,7 @@ func newMetrics(s *Server) *metrics {
 		retries:       counter("retries_total", "Resource manager calls retried after an error.", "step"),
 		inquiries:     counter("inquiries_total", "Inquiries about branches in doubt, by the cluster's answer.", "answer"),
 		notifications: counter("alert_notifications_total", "POSTs to the alert webhook.", "result"),
-		forgotten:     counter("forgotten_total", "Finished branches and markers dropped after the cluster allowed it.").WithLabelValues(),
+		forgotten:     counter("forgotten_total", "Records of finished branches that were deleted because the cluster no longer needs them.").WithLabelValues(),
 		alerts:        add.NewGaugeVec(prometheus.GaugeOpts{Name: "alerts", Help: "Branches with an active alert."}, []string{"kind"}),
 		preparing:     seconds("prepare_seconds", "Time from a Prepare's arrival to its vote, including lock waits and the sync."),
 		settling:      seconds("settle_seconds", "Time from a Commit's or Rollback's arrival until it is durable."),

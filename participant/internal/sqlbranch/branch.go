@@ -80,7 +80,7 @@ func RefusePayload[C any](context.Context, C, participant.Work) ([]byte, error) 
 // Reasons of votes on a server that takes no new branches. A drain lasts for seconds, so its vote is a conflict, which is retried.
 const (
 	Closed   = "the server takes no new branches, because 'concordat database remove' or 'concordat database drain --keep-closed' has closed it"
-	Draining = "the database is being drained for maintenance, and takes no new branches for some seconds"
+	Draining = "the database is being drained for maintenance, and takes no new branches for a few seconds"
 )
 
 // SameFunc reports whether f is the top-level function g.

@@ -18,7 +18,7 @@ var (
 	}
 	describePrepared = prometheus.NewDesc("concordat_database_prepared", "Prepared transactions on the database server, by owner.", []string{"whose"}, nil)
 	describeOldest   = prometheus.NewDesc("concordat_database_prepared_oldest_seconds", "Age of the oldest prepared transaction; 0 if there is none.", []string{"whose"}, nil)
-	describeBlocked  = prometheus.NewDesc("concordat_database_blocked_sessions", "Database sessions blocked by a prepared transaction. In MariaDB and MySQL, 0 unless exactly one is prepared.", []string{"whose"}, nil)
+	describeBlocked  = prometheus.NewDesc("concordat_database_blocked_sessions", "Database sessions blocked by a prepared transaction. In MariaDB and MySQL, reported only while exactly one transaction is prepared, because the server does not identify the blocker.", []string{"whose"}, nil)
 	describeCapacity = prometheus.NewDesc("concordat_database_prepared_capacity", "How many transactions can be prepared at the same time.", nil, nil)
 	describeUp       = prometheus.NewDesc("concordat_database_up", "1 if the database answered this scrape.", nil, nil)
 )

@@ -71,14 +71,14 @@ func New(registry prometheus.Registerer) *Leader {
 		Retries:    counters("branch_retries_total", "Failed calls to branches. Each is retried.", "participant", "op"),
 		Heuristics: counters("heuristic_total", "Branches found committed or rolled back by hand.", "participant", "settled"),
 		Rejected: counters("admission_rejected_total",
-			"Rejected Submits. Reasons: load (a limit of the leader), participant (too many undelivered branches), disk (free space below the reserve).", "reason"),
+			"Rejected commit requests. Reasons: load (the leader is at capacity), participant (too many branches are waiting for one participant), disk (free space below the reserve).", "reason"),
 		Applications: counters("application_branches_total", "Branches prepared by applications, in transactions that this node decided as leader.", "participant"),
 		Unlisted: counters("unlisted_branches_total",
 			"Prepared branches rolled back on this leader's instruction, because the caller committed without listing their receipts. "+
 				"The cause is a failed call or a copied transaction header.", "participant"),
 		Refusals: counters("runs_refused_total",
 			"Runs that this node, as leader, proposed to refuse so that they can never commit. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
-		Pauses: counters("pauses_total", "Pauses of commits at this node as leader. Results: resumed, refused (before it held commits back), "+
+		Pauses: counters("pauses_total", "Requests to pause commits that this node handled as leader. Results: resumed, refused (before it held commits back), "+
 			"expired (at its limit), failed.", "result"),
 		Paused:         seconds("pause_duration_seconds", "How long each pause delayed commits.", "result"),
 		PointAt:        gauge("restore_point_timestamp_seconds", "Unix time of the last restore point that this node has created as leader, or 0."),
@@ -88,7 +88,7 @@ func New(registry prometheus.Registerer) *Leader {
 		EstablishedAt:  gauge("leader_established_timestamp_seconds", "Unix time at which this node last became ready to serve as leader."),
 		Resumed:        gauge("resumed_transactions", "Unfinished transactions that this node resumed when it last became leader."),
 		ResumedOpen:    gauge("resumed_transactions_open", "Resumed transactions that are still unfinished."),
-		ResumedSettled: gauge("resumed_settled_seconds", "Time from the start of the last leadership until all transactions that it took over were finished."),
+		ResumedSettled: gauge("resumed_settled_seconds", "Time that this node took to finish the inherited transactions when it last became leader."),
 		IDsShort: gauge("id_protection_shortened_seconds",
 			"At the leader: how far the actual retention of transaction ids falls short of --retention. Ids expire early when their number exceeds --retention-outcomes."),
 	}

@@ -119,7 +119,7 @@ BEGIN
 	-- Every branch shares this lock until it commits or rolls back. 'concordat database drain' requests it exclusively, and
 	-- so waits for the earlier branches, while PostgreSQL refuses it to the later ones.
 	IF NOT pg_try_advisory_xact_lock_shared(concordat.drain_lock(), 0) THEN
-		RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for some seconds. Run the transaction again'
+		RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for a few seconds. Run the transaction again'
 			USING ERRCODE = 'serialization_failure';
 	END IF;
 
@@ -220,7 +220,7 @@ DECLARE
 	matches integer := 0;
 BEGIN
 	IF state IS NULL THEN
-		RAISE 'concordat: this transaction is no branch: the application has sent COMMIT, ROLLBACK or RESET ALL after concordat.begin_branch. Use savepoints instead'
+		RAISE 'concordat: this transaction is not a branch: the application has sent COMMIT, ROLLBACK or RESET ALL after concordat.begin_branch. Use savepoints instead'
 			USING ERRCODE = 'YC003';
 	END IF;
 
@@ -261,7 +261,7 @@ BEGIN
 		RAISE 'concordat: this is a copy of the database of participant %. Connect to the original. If the copy replaces it, point the agents to the copy, and see ''concordat alerts list''',
 			chosen.participant USING ERRCODE = 'YC002';
 	ELSIF chosen.instance <> concordat.instance() THEN
-		RAISE 'concordat: the cluster has not admitted this server of participant % since it has restarted or failed over. Run the transaction again. If this lasts, the server is a copy or has lost commits: see ''concordat alerts list''',
+		RAISE 'concordat: the cluster has not admitted this server of participant % since it has restarted or failed over. Run the transaction again. If this persists, the server is a copy or has lost commits: see ''concordat alerts list''',
 			chosen.participant USING ERRCODE = 'serialization_failure';
 	END IF;
 
@@ -273,7 +273,7 @@ $$;
 CREATE OR REPLACE PROCEDURE concordat.refuse_undeclared_change(setting text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not tell for how long. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
+	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not report how long the change lasts. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
 		setting, setting, setting USING ERRCODE = 'YC005';
 END
 $$;
