@@ -27,7 +27,7 @@ type Answer struct {
 	// Status is the HTTP status. The library itself generates 200, 400, 403, 409, 421, 429 and 500.
 	Status int
 	// Receipts is the value of [ReceiptsHeader], or empty if the header must be omitted. When you send it over HTTP,
-	// also replace the handler's cache header with "Cache-Control: no-store", because the response may contain data
+	// also replace the handler's Cache-Control value with "no-store", because the response may contain data
 	// that never commits.
 	Receipts string
 	// Err, if not nil, replaces the handler's response. Send its text as the body.
@@ -41,8 +41,8 @@ type Answer struct {
 //
 // If Join returns an Answer, send it and do not run the handler. For status 421 or 429, drain the request body first.
 //
-// Otherwise, run the handler with the returned context and with [TransactionHeader] removed. If the handler forwarded
-// that header, the next service would prepare work that is never committed.
+// If there is no Answer, run the handler with the returned context and with [TransactionHeader] removed. If the handler
+// forwarded that header, the next service would prepare work that is never committed.
 //
 // The IncomingRequest is nil if there is no transaction, if the route ignores it, or if an outer adapter has already
 // joined it. If it is not nil, call Finish before sending the first byte of the response, and then call Close.
@@ -61,7 +61,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type IncomingRequest struct{ incoming request.Joined }
 
-// Finish ends the request's work. If the HTTP status is below 400, the work is prepared or held for the commit.
+// Finish ends the request's work. If the HTTP status is below 400, the work is prepared, or kept open in a hold.
 // Otherwise its writes are rolled back. Call Finish only once.
 //
 // Pass 500 if the framework reported an error. If the framework sends a successful status despite that error, also call
@@ -111,13 +111,14 @@ func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 type Call struct {
 	// Method is the HTTP method, which is covered by the signature. Empty means GET. Use POST for an RPC.
 	Method string
-	// Host, such as "seats:8080", identifies the service in the console if its response includes no service name. It
+	// Host, such as "seats:8080", identifies the service in the console if the response includes no service name. It
 	// must not contain secrets.
 	Host string
 	// Header contains the application's headers or RPC metadata, with canonical keys. It is not modified.
 	Header http.Header
-	// Send sends the request once, without following redirects. It is called again if the service was busy or another
-	// replica holds the transaction; in both cases, no handler has run. Return the last response to the application.
+	// Send sends the request once, without following redirects. It is called again if the service was busy, or if the
+	// request reached a replica that does not own the run's hold. In either case, no handler has run. Return the last
+	// response to the application.
 	Send func(context.Context, Try) Reply
 	// Repeatable reports whether Send can resend the body even without [Try.KeepBody].
 	Repeatable bool
@@ -157,8 +158,8 @@ type Try struct {
 // Like the rest of the API for adapters, it is unstable: it may change in any release.
 type Reply struct {
 	// Status is the HTTP status, or 0 if there was no response. An RPC adapter must preserve the statuses listed in
-	// [Answer], and may use 500 for all other errors. If the run rolls back after status 0, 502, 503 or 504, the cause
-	// is reported to the cluster as an outage.
+	// [Answer], and may use 500 for all other errors. If the run rolls back after status 0, 502, 503 or 504, the
+	// library's diagnostic report to the cluster gives an outage as the cause.
 	Status int
 	// Receipts contains all values of [ReceiptsHeader].
 	Receipts []string
@@ -168,8 +169,8 @@ type Reply struct {
 	// Describe returns text for an error message: the status and the start of the body, or the reason why there was no
 	// response. It is called only if the application will not receive the response. It may be nil.
 	Describe func() string
-	// ConnectFailed reports that no connection was established, so no server can have received the request. A
-	// transaction with a hold then tries again, because a load balancer may choose another replica.
+	// ConnectFailed reports that no connection was established, so no server can have received the request. If the run
+	// has a hold, the library then resends the request, because a load balancer may choose another replica.
 	ConnectFailed bool
 }
 
@@ -182,9 +183,9 @@ func (c Call) Do(ctx context.Context) error {
 // Undelivered reports that the application received an error after [Call.Do] had accepted the response, for example
 // because the body was truncated. Pass that response's [Reply.Receipts] and a non-nil cause.
 //
-// The application now believes that the call failed, but its writes would still commit. If the call or its Redirects
-// wrote anything, the handler or transaction function that made the call therefore fails with [ErrRollbackOnly], even
-// if it reports success.
+// The application now believes that the call failed, but its writes would still commit. To prevent this, if the call or
+// a redirected request before it wrote anything, the calling handler or transaction function fails with
+// [ErrRollbackOnly], even if it reports success.
 //
 // An adapter that cannot tell whether its client will follow a redirect may report the redirect as undelivered. A later
 // call that lists the same receipts in [Call.Redirects] cancels that report.

@@ -1,8 +1,8 @@
 // Package concordat combines the work of several services and databases into one atomic transaction. Your application
 // keeps its own pool, driver and ORM. The package depends only on the standard library.
 //
-// Only HTTP and unary gRPC calls carry a transaction. Work behind any other transport, such as a message queue, commits
-// on its own, even if the caller rolls back.
+// Only HTTP and unary gRPC calls carry a transaction. Work requested through any other transport, such as a message
+// queue, commits on its own, even if the caller rolls back.
 //
 // # Start
 //
@@ -95,13 +95,14 @@
 // keeps its snapshot.
 //
 // The service needs a [ServiceConfig.Name]. It does not need sticky sessions, because a call is resent until it reaches
-// the right replica. The caller ends the hold with an OPTIONS request, so install the middleware outside the router,
-// CORS and authentication, and allow that method in your API gateway.
+// the right replica. The caller ends the hold with an OPTIONS request, which must reach the middleware. Install the
+// middleware ahead of routing, CORS and authentication, and allow OPTIONS in your API gateway.
 //
 // # Retries, deadlocks and errors
 //
-// Two transactions can deadlock across two databases without either database noticing. The function therefore waits
-// only about a second for a lock before it is rolled back and retried. One execution of the function is called a run.
+// Two transactions can deadlock across two databases without either database noticing. A transaction therefore waits
+// only about a second for a lock. It is then rolled back, and its function is retried. One execution of the function is
+// called a run.
 //
 // A retry repeats the function's side effects, so move them to [AfterCommit] and [AfterRollback], or disable retries
 // with [WithMaxRetries]. Callbacks are best-effort. For a message that must not be lost, see docs/guides/job-queues.md.
@@ -120,8 +121,9 @@
 // # Local transactions
 //
 // Your code can still call BeginTx, Commit and Rollback. Inside a run, such a local transaction becomes a savepoint,
-// because its work must stay open until the global commit. Rollback and SET LOCAL work as before. If a PostgreSQL
-// function changes a setting, declare its scope as shown in docs/guides/postgres.md.
+// because its work must stay open until the global commit. Rollback and SET LOCAL work as before. If one of your
+// PostgreSQL functions changes a setting, the library cannot see the change in the SQL text, so declare the setting and
+// its scope as shown in docs/guides/postgres.md.
 //
 // All local transactions in a request share one connection. Once one of them has written, statements on other
 // goroutines wait for it to end, as they would for a lock. After the run's lock timeout, a waiting write fails with
@@ -136,8 +138,8 @@
 //
 //   - Writing with db.ExecContext or a second transaction while the goroutine's first transaction has uncommitted
 //     writes.
-//   - Reading and then writing in one transaction, if another wrote in between and the isolation level forbids lost
-//     updates.
+//   - Reading and then writing in one transaction, if another transaction wrote in between and the isolation level
+//     forbids lost updates.
 //   - Rolling back writes that another transaction may have read.
 //   - Rolling back after calling a service that wrote, because the service's work would still commit.
 //   - Requesting a stricter isolation level after the first statement (see [Route] and [WithIsolation]).
@@ -155,8 +157,8 @@
 // # Unit tests
 //
 // [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry, it runs each function
-// twice to expose side effects that a retry would repeat. Call NewTestClient before you wrap an SQLite pool or create a
-// service that has no signing key:
+// twice to expose side effects that a retry would repeat. SQLite pools and services without a signing key are allowed
+// only in tests, so call NewTestClient before you set up either:
 //
 //	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
 //	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {
@@ -175,14 +177,15 @@
 //
 // A service keeps holds and callbacks in memory. Stop it in this order:
 //
-//	service.Drain(ctx)              // lets the transactions finish that will call again
+//	service.Drain(ctx)              // refuses new holds, and waits for open ones to end
 //	server.Shutdown(ctx)
-//	concordat.WaitForCallbacks(ctx) // needs the database
+//	concordat.WaitForCallbacks(ctx) // polls the database, so it must precede db.Close
 //	db.Close()
 //
 // # Frameworks
 //
-// The library needs Go 1.23, concordatotel 1.25, and concordatgrpc 1.26. The following frameworks are tested:
+// The library needs Go 1.23. The concordatotel module needs Go 1.25, and concordatgrpc needs Go 1.26. The following
+// frameworks are tested:
 //
 //	framework            version  what to add
 //	net/http             Go 1.26  Service.Middleware, Transport
@@ -205,22 +208,24 @@
 // An adapter for another framework needs only [Service.Join], [Call] and [InTransaction].
 // This adapter API is unstable: it may change in any release.
 //
-// # Patches and guesses
+// # Heuristics
 //
-// The library patches nothing, but it uses these heuristics where Go offers no API:
+// The library does not patch other packages. Where Go offers no suitable API, it relies on these heuristics:
 //
-//   - It identifies a goroutine by the number in the first line of its stack trace. This determines whether a statement
-//     can wait for an open transaction, whether a callback belongs to a transaction that rolls back, and whether a call
-//     or a statement on a [Lenient] pool has lost its context.
+//   - It identifies a goroutine by the number in the first line of its stack trace. It uses this number to keep a
+//     statement from waiting for its own goroutine's local transaction, and to match callbacks to local transactions.
+//     The number also reveals when a handler omits its context from a service call, or from a statement on a [Lenient]
+//     pool.
 //   - A [Lenient] pool identifies a call site by the stack frames that belong to the main module.
 //   - To detect a missing ReportErrors, the library searches the call stack for gin and Echo, and refuses to commit if
 //     it finds either without its adapter. It also recognizes Echo's response type by its methods, but only to choose
 //     which error to report.
 //   - The gin adapter recognizes gin's recovery middleware by name. If that middleware is installed after ReportErrors,
 //     it would hide panics from the adapter, so transactional requests cannot commit.
-//   - When a redirect's body is closed, the library searches the call stack for http.Client.Do to detect whether the
-//     client rejected the redirect. The application then sees an error, so the service's writes must not commit.
+//   - If an HTTP client rejects a redirect, the application sees an error, so the service's writes must not commit. To
+//     detect this, the library searches the call stack for http.Client.Do when the redirect's body is closed.
 //   - The library assumes that pgx and lib/pq errors expose a SQLSTATE, and tests other drivers by provoking one
 //     harmless error.
-//   - Without [WithName], a transaction is named after its function. This affects only reports and lock timeouts.
+//   - Without [WithName], a transaction is named after its function. The name has only two uses: it appears in reports,
+//     and after a lock timeout, transactions with the same name temporarily get a shorter lock timeout.
 package concordat

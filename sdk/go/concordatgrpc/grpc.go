@@ -31,7 +31,7 @@ import (
 const (
 	transactionKey = "concordat-transaction"
 	receiptsKey    = "concordat-receipts"
-	methodKey      = "concordat-method" // the method that began a hold, for routing the request that ends it
+	methodKey      = "concordat-method" // names a hold's first RPC, so that gateways can route the End RPC
 
 	// The library's own RPC, which prepares or rolls back a hold. It takes the place of the OPTIONS request in HTTP.
 	holdsService = "concordat.Holds"
@@ -45,8 +45,8 @@ var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cann
 //
 // The interceptors fail a call with:
 //
-//   - ABORTED if the handler succeeded despite a conflict, or despite an attempt to open a second branch in a database
-//     that the run has already used.
+//   - ABORTED if the handler returned no error, although it encountered a conflict or tried to open a second branch
+//     in a database that the run has already used.
 //   - INTERNAL if the handler succeeded, but its work cannot commit for another reason.
 //   - PERMISSION_DENIED if the service refuses the transaction.
 //   - INVALID_ARGUMENT if the route requires a transaction and the call carries none.
@@ -61,8 +61,8 @@ func ServerOptions(service *concordat.Service) []grpc.ServerOption {
 // interceptors, and runs no application code.
 func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	end := func(_ any, ctx context.Context, _ func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-		// Join handles a request to end a hold entirely by itself, and returns the answer. If there is no answer, the
-		// request was something else.
+		// If the request asks to end a hold, Join ends the hold and returns the response to send. A nil answer means
+		// that the request asked for something else.
 		_, incoming, answer := service.Join(ctx, http.MethodOptions, "/", incomingHeader(ctx))
 		if incoming != nil {
 			incoming.Close()
@@ -78,8 +78,9 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 // DialOptions returns interceptors that propagate the run from each call's context to the server, and collect the
 // receipts.
 //
-// The work of a failed call does not commit, and the run may continue. A call that succeeds without receipts returns
-// concordat.ErrMissingReceipt, so use a context from concordat.Outside for servers that do not take part.
+// If a call fails, its work does not commit, but the run may continue. If a server responds successfully without the
+// receipts trailer, the call returns concordat.ErrMissingReceipt. To call a server that does not take part in
+// transactions, use a context from concordat.Outside.
 func DialOptions() []grpc.DialOption {
 	concordat.RegisterClient()
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(call), grpc.WithChainStreamInterceptor(openStream)}
@@ -165,7 +166,7 @@ func incomingHeader(ctx context.Context) http.Header {
 }
 
 // withoutTransaction hides the transaction header from a handler. If the handler forwarded its metadata, the next
-// service would prepare work that is never committed.
+// service could prepare work whose receipts nobody collects, and that work would never commit.
 func withoutTransaction(ctx context.Context) context.Context {
 	if len(metadata.ValueFromIncomingContext(ctx, transactionKey)) == 0 {
 		return ctx
@@ -195,7 +196,8 @@ func (s server) serveStream(implementation any, stream grpc.ServerStream, info *
 		return errStream
 	}
 
-	// Join marks the context as a request without a transaction. By default, a wrapped pool rejects unmarked contexts.
+	// Call Join anyway, to mark the context as belonging to a request without a transaction. By default, a wrapped pool
+	// rejects unmarked contexts, so the handler could not otherwise use its database.
 	ctx, _, answer := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
 	if answer != nil {
 		return send(ctx, *answer)
@@ -254,7 +256,8 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 		for _, option := range firstOptions {
 			switch option.(type) {
 			case grpc.PerRPCCredsCallOption, grpc.AuthorityOverrideCallOption:
-				// Reuse only these options. Others, such as grpc.Header, would overwrite the application's variables.
+				// Reuse only these options. Others, such as grpc.Header, store results through pointers, and would
+				// overwrite what the application received from its own call.
 				options = append(options, option)
 			}
 		}
@@ -285,7 +288,8 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 		return nil, errStream
 	}
 
-	// Call.Do rejects the context of a run that has ended, and strips any transaction header copied into outside work.
+	// Use Call.Do even though no transaction is active. It returns an error if ctx belongs to a run that has ended. For
+	// outside work, it also removes any transaction header that the application copied into the metadata.
 	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
 		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
 		return concordat.Reply{}

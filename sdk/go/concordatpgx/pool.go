@@ -25,13 +25,13 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// A Pool executes each statement in the run that the statement's context carries. Outside a run, it behaves like the
-// wrapped pool.
+// A Pool wraps a pgx pool. If a statement's context belongs to a run, the Pool executes the statement in that run.
+// Outside a run, it behaves like the wrapped pool.
 //
 // Inside a run, a request's statements share one connection and one database transaction, and execute one at a time. If
-// a statement starts while earlier rows are still open, those rows are buffered in memory. Batch results are always
-// buffered. If a statement's context is cancelled during execution, pgx closes the connection by default, and the
-// request cannot commit.
+// a statement starts while an earlier query's rows are still open, those rows are buffered in memory. Batch results are
+// always buffered. If a statement's context is cancelled during execution, pgx closes the connection by default, and
+// the request cannot commit.
 //
 // By default, a Pool rejects a statement whose context is not derived from its request's context, because the statement
 // would commit outside the transaction; see concordat.WrapDB.
@@ -43,9 +43,11 @@ type Pool struct {
 
 // Wrap wraps a pool. Keep the original pool for Close, Ping and Stat.
 //
-// A PrepareConn or BeforeAcquire hook may select a tenant from the context, but it runs only once per request, or once
-// per hold if the caller uses concordat.WithHold. Wrap therefore panics if the pool has such a hook, unless you pass
-// concordat.TenantFrom. If the hook does not depend on the context, give TenantFrom a function that returns "".
+// Some applications use a PrepareConn or BeforeAcquire hook to select a tenant from the context. Inside a run, the hook
+// is called only once per request, or once per hold if the caller uses concordat.WithHold, so later statements could
+// execute as the wrong tenant. Wrap therefore panics if the pool has such a hook, unless you pass concordat.TenantFrom
+// to tell the library each statement's tenant. If the hook does not depend on the context, give TenantFrom a function
+// that returns "".
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	request.HasWrapped.Store(true)
 	p := &branch.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
@@ -87,7 +89,8 @@ func (p *Pool) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults
 	return p.db.SendBatch(ctx, batch)
 }
 
-// CopyFrom is like [pgxpool.Pool.CopyFrom]. In a run, the source must not use wrapped pools or their rows.
+// CopyFrom is like [pgxpool.Pool.CopyFrom]. In a run, source must not query a wrapped pool or read rows returned by
+// one, because the request's statements execute one at a time.
 func (p *Pool) CopyFrom(ctx context.Context, table pgx.Identifier, columns []string, source pgx.CopyFromSource) (int64, error) {
 	return p.db.CopyFrom(ctx, table, columns, source)
 }
@@ -96,8 +99,8 @@ func (p *Pool) CopyFrom(ctx context.Context, table pgx.Identifier, columns []str
 func (p *Pool) Begin(ctx context.Context) (pgx.Tx, error) { return p.BeginTx(ctx, pgx.TxOptions{}) }
 
 // BeginTx is like [pgxpool.Pool.BeginTx]. Inside a run, it sets a savepoint, and Commit keeps the work for the global
-// commit. The BeginQuery and CommitQuery options are then rejected, and LargeObjects panics; use PostgreSQL's SQL
-// functions for large objects instead.
+// commit. In a run, the BeginQuery and CommitQuery options are rejected, and Tx.LargeObjects panics; use PostgreSQL's
+// SQL functions for large objects instead.
 func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, error) {
 	r, err := p.db.route(ctx)
 	switch {
@@ -139,7 +142,7 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	}
 
 	// Inside a run, no real connection is acquired. The statements go to the branch's connection, and the handle lets
-	// the library tell this Conn from others that share it.
+	// the library tell this Conn from others that share that connection.
 	if r != nil {
 		handle := &localtx.Handle{AcquiredWith: ctx}
 		return acquired{&Pool{db: db{pool: p.db.pool, pinned: true, request: r, handle: handle}}, handle.Release}, nil
@@ -198,8 +201,8 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 	case d.request != nil:
 		return d.request, nil
 	case d.pinned:
-		// This connection or transaction was opened outside a run. A run's statement would commit on its own here, so
-		// RefuseRun returns an error if ctx belongs to a run.
+		// This connection or transaction was opened outside a run. A run's statement would commit separately from the
+		// run, so RefuseRun returns an error if ctx belongs to a run.
 		return nil, request.RefuseRun(ctx)
 	}
 	return request.ForPool(ctx, d.pool)
@@ -298,8 +301,9 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	results := &batchResults{queries: batch.QueuedQueries}
 	queries := batch.QueuedQueries
 
-	// Batch.BeginTx queues a BEGIN as the first statement, which must not reach the database. Begin a local transaction
-	// instead, run the rest of the batch in it, and synthesize the result of the BEGIN.
+	// Batch.BeginTx queues a BEGIN as the first statement, which must not reach the database because the branch is
+	// already in a transaction. Begin a local transaction instead, run the rest of the batch in it, and synthesize the
+	// result of the BEGIN.
 	if len(queries) > 0 && d.savepoint == nil {
 		if control, ok := sqltext.ParseControl(queries[0].SQL); ok && control.Begin {
 			if results.tx, err = d.begin(ctx, r, control.Mode); err != nil {
@@ -311,7 +315,8 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 		}
 	}
 
-	// Send the batch without its callbacks. They run later, when they are free to use the pool.
+	// Send the batch without its callbacks. They run after the connection is free again, so that they can execute
+	// statements of their own.
 	plain := &pgx.Batch{}
 	var statements []sqltext.SQL
 	for _, q := range queries {
@@ -338,7 +343,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	return results
 }
 
-// failedBatch is like pgx.FailedBatchResults, which older versions lack.
+// failedBatch is like pgx.FailedBatchResults, which older versions of pgx lack.
 //
 // If the batch would have begun a transaction, the result's Tx method returns a closed transaction rather than nil.
 func failedBatch(batch *pgx.Batch, err error) pgx.BatchResults {
@@ -374,7 +379,8 @@ func (d *db) guard(inner pgx.Tx, err error) (pgx.Tx, error) {
 	return &tx{db: db{pool: d.pool, pinned: true, outside: inner, tx: inner}}, nil
 }
 
-// guardedBatch is a batch sent outside a run. It guards the transaction that the batch may begin.
+// guardedBatch is a batch sent outside a run. If the batch begins a transaction, Tx wraps that transaction so that it
+// rejects statements from a run.
 type guardedBatch struct {
 	pgx.BatchResults
 	db *db

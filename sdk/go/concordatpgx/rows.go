@@ -22,7 +22,7 @@ import (
 // that connection, and then buffers the remaining rows in memory.
 type rows struct {
 	whenIdle  func(func() error) error // runs a function while no statement is using the connection
-	statement *localtx.Statement       // receives the query's final result; nil in a batch
+	statement *localtx.Statement       // is notified when the query ends; nil in a batch
 	conn      *pgx.Conn
 	startErr  error // the error returned by Query itself
 
@@ -52,8 +52,8 @@ func clone(values [][]byte) [][]byte {
 // finish closes the streaming rows, which frees the connection, and records the query's result.
 //
 // The seen argument indicates whether the query's error, if any, is being returned to the application. If the
-// application stops reading before it reaches the error, it believes that the query succeeded. An unseen error
-// therefore prevents the commit.
+// application stops reading before it reaches the error, it believes that the query succeeded. The library therefore
+// refuses to commit after an error that the application has not seen.
 func (r *rows) finish(seen bool) {
 	r.live.Close()
 	r.tag = r.live.CommandTag()

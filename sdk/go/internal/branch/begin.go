@@ -12,8 +12,8 @@ import (
 
 // A branch begins when a request first uses a pool. The library takes a connection, starts a database transaction, and
 // calls begin_branch, one of the stored routines that Concordat installs in the database. That routine applies the
-// run's timeouts, and rejects the branch if the run already has one in this database, unless both are declared
-// independent.
+// run's timeouts, and rejects the branch if the run already has one in this database, unless the application has
+// declared both branches independent, meaning that neither uses rows that the other writes.
 
 // Options describe a new branch.
 type Options struct {
@@ -28,8 +28,8 @@ type Options struct {
 	// the wait for a connection is limited; see connect.
 	MayBlockOthers bool
 
-	// TakeSlot is set only for a held branch, which keeps its connection between calls. A pool allows a limited number
-	// of these, and TakeSlot waits for a free slot.
+	// TakeSlot is set only for a held branch, which keeps its connection between calls. To leave connections for other
+	// requests, each pool has a limited number of slots for held branches. TakeSlot waits for a free slot.
 	TakeSlot func(context.Context) (free func(), err error)
 
 	// Savepoints returns the SQL that sets the branch's initial savepoints. It is sent right after the transaction
@@ -62,12 +62,12 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		b.Rollback(cleanup)
 		cancel()
 
-		// No application statement has run yet, so these two errors can be retried transparently.
+		// No application statement has run yet, so it is safe to start over after either of the errors below.
 		switch {
 		case hasState(err, stateListsSettings) && !b.TracksSettings:
-			// An administrator has declared that stored functions change certain settings, so begin_branch requires the
-			// branch to save and restore them. This tracking costs extra statements, so a pool turns it on only after
-			// this error.
+			// An administrator has listed settings that the application's stored functions may change, so begin_branch
+			// rejects any branch that does not save and restore them. Saving and restoring takes extra statements, so
+			// the pool enables it only after a branch has been rejected.
 			p.listsSettings.Store(true)
 		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
 		default:
@@ -114,7 +114,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	return Final(err)
 }
 
-// schemaVersion is the version of the database's routines that this library needs.
+// schemaVersion is the version of Concordat's stored routines that this library requires.
 const schemaVersion = 1
 
 // beginArguments returns the arguments of the begin_branch routine that are common to all databases.

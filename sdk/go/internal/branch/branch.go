@@ -6,8 +6,8 @@
 //
 // For example, a handler debits an account in PostgreSQL:
 //
-//  1. [Begin] takes a connection from the [Pool], sends BEGIN, and calls the begin_branch routine with the run's name
-//     and timeouts.
+//  1. [Begin] takes a connection from the [Pool], sends BEGIN, and calls Concordat's stored routine begin_branch
+//     with the run's name and timeouts.
 //  2. The handler executes its UPDATE and returns.
 //  3. [Branch.Prepare] writes a marker row, which will later prove that the branch committed, and sends PREPARE
 //     TRANSACTION. The connection can now return to the pool.
@@ -17,8 +17,9 @@
 // A caller commits its own branches with [Branch.Settle] instead of waiting for the agent, and a read-only branch
 // usually ends without a prepare.
 //
-// A branch sees its request only through a [Scope]. Other packages never check which database is in use; they consult
-// the branch's [Dialect] instead. See docs/design/libraries/branch.md for the specification.
+// A request is the work of one handler, or of the caller's function. A branch accesses its request only through a
+// [Scope]. Other packages never check whether the database is PostgreSQL, MariaDB or MySQL; they consult the branch's
+// [Dialect] instead. See docs/design/libraries/branch.md for the specification.
 package branch
 
 import (
@@ -30,7 +31,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// StepTimeout limits each operation that ends a branch. These operations ignore cancellation.
+// StepTimeout is the timeout for each operation that ends a branch. Cancelling the request does not interrupt these
+// operations.
 const StepTimeout = 5 * time.Second
 
 type state int
@@ -41,39 +43,39 @@ const (
 	done                  // the branch has ended, or has been left to the agent
 )
 
-// Branch is a request's transaction in one database. A held branch passes from one request to the next. A Branch is not
-// safe for concurrent use.
+// Branch is a request's transaction in one database. A held branch stays open between the calls of a run, and so passes
+// from one request to the next. A Branch is not safe for concurrent use.
 type Branch struct {
 	Pool    *Pool
 	Conn    Conn // nil once released
 	Dialect *Dialect
 
 	// Packages localtx and hold maintain these fields as they execute the application's statements. This package reads
-	// them to decide how to end the branch, for example whether it is already known to need a prepare.
+	// them to decide how to end the branch. For example, if RanDML is set, the branch is known to need a prepare.
 	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
 	Queried         bool // a statement of any other kind was sent
 	SentWrite       bool // a statement looked like a write
 	SentSessionLock bool // a statement's SQL took or released a session lock
 	TracksSettings  bool // settings must be saved and restored around local transactions
-	Depth           int  // the number of open savepoints that mark the start of a call; 0 unless held
+	Depth           int  // the number of open per-call savepoints, which allow undoing a call; 0 unless held
 	HasEarlierCalls bool // the branch contains work from an earlier call in its hold
 	callState
 
 	scope        *Scope   // the request that is using the branch
 	protocol     protocol // sends the database-specific SQL that begins and ends the branch
 	independent  bool     // the run may have other branches in the same database
-	isolation    string   // empty if the branch uses the session's default and has not looked it up
+	isolation    string   // the isolation level; empty if it is the session's default and has not been queried
 	maybeLowered bool     // a local transaction chose the isolation level, which may be weaker than the default
 
 	connectCtx context.Context // the context with which Conn was acquired
-	tenant     string          // the tenant in connectCtx
+	tenant     string          // in a multi-tenant application, the tenant for which Conn was acquired
 	discard    bool            // Conn must be closed instead of returning to the pool
-	freeSlot   func()          // frees the slot taken under the pool's limit on held branches; may be nil
+	freeSlot   func()          // stops counting this branch toward the pool's limit on held branches; may be nil
 
 	begun         bool // the database transaction was started successfully
 	state         state
 	receipt       wire.Receipt // zero until the prepared transaction's name is chosen
-	watchedUntil  int64        // when polling for the outcome ends, in Unix milliseconds; 0 if not watched
+	watchedUntil  int64        // when the service stops polling for the outcome (Unix ms); 0 if it does not poll
 	mayBePrepared bool         // a prepare was sent, and may have succeeded even if it returned an error
 	committed     bool         // a one-phase commit succeeded
 	commitErr     error        // the error from a one-phase commit
@@ -82,12 +84,12 @@ type Branch struct {
 
 // callState is the part of a branch's state that is reset whenever a held branch passes to the next request.
 type callState struct {
-	// Watched means that the service will poll this branch for the outcome, in order to run callbacks. The branch is
-	// then prepared even if it only read.
+	// Watched means that the handler has registered callbacks to run after the commit or rollback, and that the service
+	// will learn the outcome by polling this branch. The branch must then be prepared even if it wrote nothing.
 	Watched bool
 
-	// Lost is the reason why the branch has become unusable, such as a broken connection, or nil. A request with a lost
-	// branch fails only if it tries to prepare.
+	// Lost is nil while the branch is usable. Otherwise it describes what went wrong, such as a broken connection. A
+	// request with a lost branch fails only if it tries to prepare.
 	Lost *wire.Failure
 
 	// Writes tracks whether the current request has written in the branch.
@@ -106,7 +108,7 @@ func (b *Branch) IsHeld() bool { return b.Depth > 0 }
 // IsRunning reports whether the branch has neither been prepared nor ended.
 func (b *Branch) IsRunning() bool { return b.state == running }
 
-// IsDone reports whether nothing is left to do for the branch.
+// IsDone reports whether the branch has ended, or has been left for the agent to settle.
 func (b *Branch) IsDone() bool { return b.state == done }
 
 // IsBroken pings an idle branch's connection, and reports whether the ping failed.
@@ -144,7 +146,7 @@ func (b *Branch) Ask(query string, args ...any) (string, error) {
 // need it, because their variables survive a rollback.
 func (b *Branch) RestoreVariables() []string { return b.protocol.restoreVariables() }
 
-// Fail records a new failure that has happened in the branch's database.
+// Fail fails the run with f, and attributes the failure to the branch's database.
 func (b *Branch) Fail(f *wire.Failure) error {
 	f.Pool = b.Pool
 	return b.scope.Failures.Fail(f)
@@ -159,7 +161,8 @@ func (b *Branch) LoseAfter(err error) error {
 	switch {
 	case b.Lost != nil: // keep the first reason
 	case hasState(err, stateSettingChanged), hasState(err, stateSessionState):
-		// A stored routine found a session change that the library cannot support. Fail the run immediately.
+		// One of Concordat's stored routines detected an unsupported change to the session's state. Fail the run
+		// immediately.
 		b.Lost = b.FailureOf(err)
 		_ = b.Fail(b.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):
@@ -181,8 +184,8 @@ func (b *Branch) reconnect(ctx context.Context) (err error) {
 	return err
 }
 
-// connectAgain acquires another connection, waiting until ctx is done. The pool's hooks see the values of the original
-// context, because a hook may need to know the tenant.
+// connectAgain acquires another connection, and gives up when ctx is done. The pool's hooks receive the values of
+// connectCtx, because a hook may read the tenant from them.
 func (b *Branch) connectAgain(ctx context.Context) (Conn, error) {
 	return b.Pool.Connect(contexts.WithValues(ctx, b.connectCtx))
 }

@@ -45,7 +45,7 @@ type Dialect struct {
 	// per transaction. Exceeding it slows down other sessions. Zero means no limit.
 	CachedSubtransactions int
 
-	SelectHasEverWritten  string // returns "false" unless the branch has written, including rolled-back writes
+	SelectHasEverWritten  string // returns "false" if the branch has never written; rolled-back writes count too
 	SetReadOnly           string // makes the current savepoint read-only
 	ApplyReadOnlyDefault  string // like SetReadOnly, but only if the session is read-only by default
 	SelectReadOnlyDefault string // returns "1" if the session is read-only by default; used if SetReadOnly is empty
@@ -55,7 +55,7 @@ type Dialect struct {
 	SessionLockAdvice string // the error text for a session lock that cannot last until the global commit
 
 	batchesStatements       bool   // several statements can share one round trip
-	mayBeMock               bool   // the database may be a mock that fails the library's queries
+	mayBeMock               bool   // the database may be a test mock that rejects the library's own queries
 	selectIsolation         string // returns the current transaction's level
 	selectDefaultIsolation  string // returns the session's default level
 	selectSnapshotIsolation string // returns "ON" if REPEATABLE READ prevents lost updates; empty if it always does
@@ -70,16 +70,17 @@ type SettingRoutines interface {
 	// Save records the current values of the given transaction-level and session-level settings. It is used before a
 	// statement changes them.
 	Save(local, session []string) string
-	// Keep records that a statement deliberately changed these settings for the session.
+	// Keep records that a statement changed these settings at session level, so that Restore does not revert them.
 	Keep(session []string) string
-	// Restore reverts a local transaction's settings. It fails if a stored function changed a setting, and the
-	// application has not declared whether such changes apply to the transaction or to the session.
+	// Restore reverts a local transaction's settings. If one of the application's stored functions changed a setting,
+	// the library cannot tell whether the change should outlast the transaction. The SQL then fails, unless such
+	// changes have been declared to be either transaction-level or session-level.
 	Restore() string
-	// EndSharedReads is used instead of Restore after several queries ran in one savepoint. It fails if any of them
-	// changed a setting.
+	// EndSharedReads is used instead of Restore after consecutive autocommit queries have shared one savepoint. It
+	// fails if any of them changed a setting, because the change could have leaked into the queries that followed.
 	EndSharedReads() string
-	// Suspend is used when an open local transaction must let another one use the connection. It is like Restore, but
-	// also returns the transaction's values, encoded in hexadecimal.
+	// Suspend is used when an open local transaction must let another one use the connection. It reverts the
+	// transaction's settings, and returns the values that the transaction had set, encoded in hexadecimal.
 	Suspend() string
 	// Resume reapplies the values returned by Suspend.
 	Resume(values string) string
@@ -92,24 +93,25 @@ type LockRoutines interface {
 	// Keep returns a query that acquires each of the session's locks again, so that they survive the application's
 	// unlock. The query returns the kept locks, and takes its previous result as a parameter.
 	Keep() string
-	// Transfer moves the kept locks from the session to the transaction.
+	// Transfer converts the locks returned by the Keep query from session-level to transaction-level locks.
 	Transfer(kept string) string
 }
 
-// A protocol begins and ends a branch. There are implementations for PostgreSQL, MariaDB and MySQL, and test mode.
+// A protocol begins and ends a branch. There are three implementations: one for PostgreSQL, one for MariaDB and MySQL,
+// and one for test mode.
 //
 // The closing parameter of some methods contains cleanup statements, such as RELEASE SAVEPOINT, to execute before the
 // transaction ends.
 type protocol interface {
 	// begin starts the transaction, and then executes the given statements.
 	begin(ctx context.Context, then []string) error
-	// needsPrepare reports whether the branch must be prepared. If so, its receipt has been set.
+	// needsPrepare reports whether the branch must be prepared. If so, it also sets the branch's receipt.
 	needsPrepare(ctx context.Context) (bool, error)
 	// prepare writes the marker and prepares the transaction.
 	prepare(ctx context.Context, closing []string) error
 	// commitOnePhase commits instead of preparing. Cleanup errors after a successful commit are not returned.
 	commitOnePhase(ctx context.Context, closing []string) error
-	// endRead ends a branch that needs no prepare.
+	// endRead ends a branch that only read and need not be prepared.
 	endRead(ctx context.Context, closing []string) error
 	// rollback ends a running branch, even if its begin or prepare failed.
 	rollback(ctx context.Context) error
@@ -119,8 +121,8 @@ type protocol interface {
 	// "expired" (too late to tell, since the marker may have been deleted) or "unknown" (ask again).
 	outcome(ctx context.Context, conn Conn) (string, error)
 	// protectedReads returns the database's participant names, joined by "+", if the given isolation level prevents
-	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. See reads.go
-	// for how the result is used.
+	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. The library
+	// uses the result to reject a later write to that database in a separate branch; see reads.go.
 	protectedReads(ctx context.Context, level string) (string, error)
 
 	// restoreVariables resets user variables between calls. beforeRead and hasWritten detect writes that are not
@@ -154,10 +156,12 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 
 // selectVersion returns the server version in MariaDB and MySQL, which execute the contents of /*! */ comments. In
 // PostgreSQL, it returns the constant "PostgreSQL". It avoids calling version() in PostgreSQL, where another role could
-// have placed its own function on the search path. The reference to current_user makes the query fail in SQLite.
+// have placed a malicious function of that name on the search path. The reference to current_user makes the query fail
+// in SQLite, which would otherwise be mistaken for PostgreSQL.
 const selectVersion = "SELECT COALESCE(/*! VERSION(), */ 'PostgreSQL', current_user) LIMIT 1"
 
-// serverVersion returns the cached version. The first call queries the database and checks the driver.
+// serverVersion returns the cached version. The first call queries the database and verifies that the driver exposes
+// SQLSTATEs.
 func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 	if version := p.version.Load(); version != nil {
 		return *version, nil

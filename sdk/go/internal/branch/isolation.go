@@ -48,8 +48,8 @@ func LevelName(level sql.IsolationLevel) string {
 func (b *Branch) chooseIsolation(declared, asked string) {
 	b.isolation = Strictest(asked, declared)
 
-	// Without a declared level, the first BeginTx may have chosen a weaker level than the session's default; see
-	// RequireDefaultIsolation.
+	// Without a declared level, the first BeginTx may have chosen a weaker level than the session's default. Record
+	// this, because a later local transaction may expect the default; see RequireDefaultIsolation.
 	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
@@ -92,7 +92,7 @@ func (b *Branch) RequireIsolation(level string) error {
 		return nil
 	}
 
-	if _, err := b.Isolation(); b.isolation == "" { // the query failed, or a mock in test mode has no level
+	if _, err := b.Isolation(); b.isolation == "" { // the query failed, or a mock database returned no level
 		return err
 	}
 	if Strictest(level, b.isolation) != b.isolation {

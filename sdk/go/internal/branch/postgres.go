@@ -13,9 +13,10 @@ import (
 )
 
 // In PostgreSQL, a branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in
-// stored routines in the concordat schema, which the libraries for all languages share. For example, name_branch
-// decides whether the branch needs a prepare and returns its receipt, and mark_branch writes the marker row. In a
-// serializable run, validate_branch then checks the prepared branch for conflicts with other transactions.
+// Concordat's own stored routines, which are installed in the concordat schema and shared by the libraries for all
+// languages. For example, name_branch decides whether the branch needs a prepare and returns its receipt, and
+// mark_branch writes the marker row. In a serializable run, validate_branch then checks the prepared branch for
+// conflicts with other transactions.
 
 var postgresDialect = Dialect{
 	Syntax: PostgresSyntax,
@@ -84,7 +85,7 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	if b.isolation != "" {
 		statements[0] += " ISOLATION LEVEL " + b.isolation
 	}
-	if b.TracksSettings { // stored functions may change settings, so record the original values
+	if b.TracksSettings { // the application's stored functions may change settings, so save them to restore later
 		statements = append(statements, "CALL concordat.remember_settings()")
 	}
 	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d)", b.beginArguments(), lockKey(b.scope.Run)))
@@ -103,7 +104,8 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	b := p.b
 
 	// If the branch certainly needs a prepare, skip name_branch and build the receipt from the previous receipt on this
-	// connection. This saves a round trip, and is safe because mark_branch rejects a stale receipt.
+	// connection. This saves a round trip, and is safe because mark_branch rejects a receipt that has become stale, for
+	// example after a failover.
 	//
 	// A receipt has the form PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE. Only PARTICIPANT and OWNER come from the server.
 	physical := b.Conn.Physical()
@@ -148,10 +150,11 @@ func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
 	return p.keep(ctx, closing, "CALL concordat.end_read_only_branch()", "COMMIT")
 }
 
-// keep sends the cleanup statements in closing, followed by the statements that prepare or commit the transaction.
+// keep ends the transaction without discarding its work. It first sends the closing statements, which clean up after
+// the application's local transactions, and then the statements that prepare or commit.
 func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
 	err := p.b.Exec(ctx, slices.Concat(closing, statements)...)
-	if err != nil { // a failover may have made all cached receipts stale, and a retry may use another connection
+	if err != nil { // the cause may be a failover, which makes every connection's cached receipt stale
 		p.b.Pool.receipts.clear()
 	}
 	return err
@@ -162,9 +165,9 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 		return err
 	}
 
-	// A branch that failed validation is already prepared, and other serializable branches are waiting for it. Its
-	// receipt was never sent, so it is safe to roll back without the agent. An error here means that the branch was
-	// never prepared.
+	// validate_branch runs after the prepare, so a branch that failed validation is still prepared, and blocks other
+	// serializable branches. Its receipt was never sent, so the cluster cannot commit it, and it is safe to roll it
+	// back without the agent. An error is ignored, because it means that the branch was never prepared.
 	if p.b.scope.Serializable && p.b.mayBePrepared {
 		_ = p.settle(ctx, false)
 	}
@@ -173,8 +176,8 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 
 // endTransaction rolls back and releases any session locks that the branch took, so that the connection does not return
 // to the pool holding them. Both statements share one round trip, because a connection pooler could route a second
-// round trip to a different session. If the branch took no session locks, existing locks are left alone, since they may
-// come from a connect hook.
+// round trip to a different session. If the branch took no session locks, existing locks are left alone, since the
+// application may have taken them when the pool opened the connection.
 func (p postgresProtocol) endTransaction(ctx context.Context) error {
 	if p.b.SentSessionLock {
 		return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
@@ -189,7 +192,8 @@ func (p postgresProtocol) settle(ctx context.Context, commit bool) error {
 	return p.b.Exec(ctx, "ROLLBACK PREPARED '"+p.b.receipt.Branch()+"'")
 }
 
-// outcome uses parameters, because literals would add an entry per branch to the driver's statement cache.
+// outcome asks the database whether the branch has committed. The query uses parameters, because literals would add an
+// entry per branch to the driver's statement cache.
 func (p postgresProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
 	return first(conn.Query(ctx, "SELECT concordat.branch_outcome($1, $2)", p.b.receipt.Branch(), p.b.watchedUntil))
 }
@@ -200,12 +204,13 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 
 func (p postgresProtocol) restoreVariables() []string { return nil }
 
-// beforeRead does nothing, because PostgreSQL needs no baseline write counters to detect writes in a savepoint.
+// beforeRead does nothing, because PostgreSQL can report directly whether a savepoint has written. MySQL must instead
+// record its row counters before a read, to compare them afterwards.
 func (p postgresProtocol) beforeRead(context.Context, *Writes) error { return nil }
 
-// hasWritten asks whether the local transaction tx has written, or the whole request if tx is nil. The routine
-// identifies the savepoint to inspect by its nesting depth. Each call in a hold adds one level, and the local
-// transaction adds one more.
+// hasWritten reports whether the local transaction tx (or the whole request, if tx is nil) has written. The
+// savepoint_has_written routine identifies the savepoint to inspect by its nesting depth. Each call in a hold adds one
+// level, and the local transaction adds one more.
 func (p postgresProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, error) {
 	depth := p.b.Depth
 	if tx != nil {

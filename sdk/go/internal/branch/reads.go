@@ -1,12 +1,12 @@
 package branch
 
-// Without a hold, two calls to one database are separate database transactions. If the first call wrote, the database
-// refuses the second. If the first call only read, its branch has already ended, and the second call could cause a lost
-// update at any isolation level: for example, one call reads a balance of 10, another transaction changes it to 20, and
-// the next call overwrites it with 11.
+// Without a hold, two service calls that use the same database run in separate database transactions. If the first call
+// wrote, Concordat rejects the second. If the first call only read, its branch has already ended, and the second
+// call could cause a lost update at any isolation level: for example, one call reads a balance of 10, another
+// transaction changes it to 20, and the next call overwrites it with 11.
 //
-// A read is called protected if its isolation level promises to prevent lost updates. Services report such reads, so
-// that a later write to the same database fails instead of breaking that promise.
+// A read is called protected if its isolation level promises to prevent lost updates. A service reports such reads to
+// its caller, so that a later write to the same database fails instead of breaking that promise.
 
 import (
 	"context"
@@ -82,9 +82,10 @@ func (b *Branch) reportReads(ctx context.Context) error {
 	return err
 }
 
-// reportReadsAfterRelease is like reportReads, for a failed request whose branch has released or lost its connection.
+// reportReadsAfterRelease calls reportReads on a newly acquired connection. It is used when a request fails after its
+// branch has released or lost the original connection.
 func (b *Branch) reportReadsAfterRelease(ctx context.Context) error {
-	if !b.Queried || !b.mustReportReads() { // Queried is false if the branch ran only DML
+	if !b.Queried || !b.mustReportReads() { // a branch that ran only DML has no reads to report
 		return nil
 	}
 	if err := b.reconnect(ctx); err != nil {

@@ -24,9 +24,10 @@ func (b *Branch) Rollback(ctx context.Context) {
 		b.rolledBack = true
 		b.learnParticipant(ctx)
 
-		// The caller may base a write on what a failed request read, for example after a 404. The rollback has ended
-		// the protection against lost updates, so tell the caller which database was read (see reads.go). A request
-		// that sent only DML has no reads to report, and can safely be repeated.
+		// Even a failed request can tell the caller something about the data, as a 404 does, and the caller may base a
+		// write on it. After the rollback, the isolation level no longer protects that write from a lost update, so
+		// tell the caller which database was read (see reads.go). A request that sent only INSERT, UPDATE or DELETE
+		// statements has no reads to report, and can safely be repeated.
 		if b.Queried {
 			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
@@ -47,9 +48,9 @@ func (b *Branch) Rollback(ctx context.Context) {
 	}
 }
 
-// learnParticipant looks up the participant's name if the request failed in this database and the name is not known
-// yet. In PostgreSQL, a pool normally learns the name from its first receipt, so an early failure needs a separate
-// query. That query must follow the rollback, because an aborted transaction accepts none.
+// learnParticipant looks up the participant's name, so that a failure in this database can be attributed to it. In
+// PostgreSQL, a pool normally learns the name from its first receipt, so a query is needed only if a request fails
+// before then. The query must follow the rollback, because an aborted transaction rejects all queries.
 func (b *Branch) learnParticipant(ctx context.Context) {
 	if f := b.scope.Failures.Failure(); f == nil || f.Pool != b.Pool || f.Participant() != "" || b.Dialect.selectParticipant == "" {
 		return
@@ -81,14 +82,14 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 	return err
 }
 
-// Withdraw rolls back a service's prepared branch when its handler turns out to have failed.
+// Withdraw rolls back a service's prepared branch if the handler fails after the prepare.
 //
 // This needs no decision from the cluster, because the receipt was never sent.
 func (b *Branch) Withdraw(ctx context.Context) error {
 	err := b.Settle(ctx, false)
 
-	// Report the reads, as Rollback does. If the database cannot say whether their isolation level prevented lost
-	// updates, assume that it did.
+	// Tell the caller which database was read, as Rollback does. This is required only at isolation levels that prevent
+	// lost updates. If the level cannot be determined, report the database to be safe.
 	if b.reportReadsAfterRelease(ctx) != nil {
 		b.scope.Reads.Add([]string{b.receipt.Participant})
 	}
@@ -120,7 +121,8 @@ func (b *Branch) AwaitOutcome() (committed, known bool) {
 			// A missing marker proves a rollback only if it is too early for the marker to have been deleted.
 			return false, time.Now().Before(forgotten)
 		case "expired":
-			// By the database's clock, the marker may have been deleted. Our clock lags if this machine was suspended.
+			// According to the database's clock, the marker is old enough to have been deleted. This can happen before
+			// our own deadline if this machine was suspended.
 			return false, false
 		}
 	}

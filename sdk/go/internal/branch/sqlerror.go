@@ -13,18 +13,18 @@ import (
 
 // This file classifies database errors. An ordinary error, such as a constraint violation, is left for the application
 // to handle. Other errors fail the whole run, even if the application ignores them. These include conflicts such as
-// deadlocks, which the caller retries, and unsupported operations that Concordat's stored routines report with
-// SQLSTATEs of class YC.
+// deadlocks, which the caller retries, and unsupported operations. The stored routines that Concordat installs in each
+// database report the latter with SQLSTATEs of class YC.
 
 // SQLSTATEs raised by Concordat's routines and by PostgreSQL.
 const (
 	stateProbe          = "YC000" // raised on purpose, to check that the driver exposes SQLSTATEs
 	stateSecondCall     = "YC001" // the run already has a branch in this database
-	stateNotReady       = "YC002" // the database cannot take part at the moment
+	stateNotReady       = "YC002" // the database cannot accept branches at the moment
 	stateBranchEnded    = "YC003" // the application has ended the branch's transaction itself
 	stateSessionState   = "YC004" // an unsupported session lock or temporary table
 	stateSettingChanged = "YC005" // a setting was changed in a way that is not visible in the SQL text
-	stateListsSettings  = "YC006" // the branch must begin again, with tracking of settings turned on
+	stateListsSettings  = "YC006" // save the settings listed in concordat.setting, and begin the branch again
 
 	stateNotSupported         = "0A000"
 	stateReadOnly             = "25006"
@@ -89,7 +89,7 @@ func SQLState(err error) string {
 	return state
 }
 
-// IsWriteInReadOnly reports whether a statement has tried to write in a read-only savepoint.
+// IsWriteInReadOnly reports whether a statement tried to write in a read-only savepoint.
 func IsWriteInReadOnly(err error) bool { return hasState(err, stateReadOnly) }
 
 // IsAborted reports whether a statement was refused because an earlier one had failed.
@@ -144,7 +144,7 @@ func (b *Branch) explain(err error, step string) error {
 			"read-write pool on the primary", nil) // omit PostgreSQL's hint, which recommends a weaker level
 	}
 
-	// Note an outage, so that the console does not attribute the rollback to the application.
+	// Record that the database is unavailable, so that the console does not attribute the rollback to the application.
 	if cannotBegin := step == "begin" && f == nil && b.scope.Ctx.Err() == nil; cannotBegin || state == stateNotReady {
 		b.scope.Failures.MarkUnavailable()
 	}
@@ -185,7 +185,8 @@ func sessionHasEnded(state string, number int) bool {
 }
 
 // canFollowCommit reports whether the database may have committed despite this error. For example, if a cancellation
-// arrives during the commit, PostgreSQL can report it afterwards, while logging the statement's duration.
+// arrives during the commit, PostgreSQL may notice it only afterwards, while logging the statement's duration. The
+// client then receives an error for a commit that succeeded.
 func canFollowCommit(state string, number int) bool {
 	const (
 		insufficientResources = "53"

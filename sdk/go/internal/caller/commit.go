@@ -21,7 +21,7 @@ import (
 func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *request.Request) {
 	r.Close()
 	_ = r.Settle(false)              // false means roll back
-	if r.Effects.Summary().Exposed { // the run made a call or sent a prepare, so other branches may exist
+	if r.Effects.Summary().Exposed { // the run made a call or sent a prepare, so branches may remain
 		t.release(ctx, st, r)
 	}
 }
@@ -47,7 +47,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		return result, false, err
 	}
 	if nothingToCommit := len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0; nothingToCommit {
-		if sum.Exposed { // a failed call, even a downstream one, may have left a branch behind
+		if sum.Exposed { // a failed call, whether ours or a service's, may have left a branch behind
 			t.release(ctx, st, r)
 		}
 		return cluster.Result{ID: t.ID, Committed: true}, false, nil
@@ -77,8 +77,9 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	}
 
 	// The Submit was sent, but returned an error. Even an explicit rejection does not prove that the run cannot commit,
-	// because a proxy may have sent a second copy. Ask for the outcome with a Release, and roll back only if it
-	// confirms the abort. A Submit without a run id consists only of payloads, and has nothing to release.
+	// because a proxy may have duplicated the request, and the cluster may accept the duplicate. Ask for the outcome
+	// with a Release, and roll back only if it confirms the abort. A Submit without a run id consists only of payloads,
+	// and has nothing to release.
 	aborted := false
 	if body.Run != "" {
 		switch t.release(ctx, st, r) {
@@ -91,7 +92,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		}
 	}
 	if !aborted {
-		r.Effects.TakeCallbacks() // discard the callbacks, since a copy of the Submit could still commit
+		r.Effects.TakeCallbacks() // the outcome is uncertain, so discard the callbacks without running them
 	}
 
 	// If any transmission of the Submit went unanswered, it may still take effect. Otherwise, the cluster's error says
@@ -106,7 +107,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	// The rejection may be due to an outdated status, so fetch a new one for the next run.
 	t.cluster.Refresh(st)
 	if t.ChosenID && !t.submitted {
-		// Another caller may have committed this id. Check now, because this run may be the last.
+		// Another caller may have committed a transaction with this id. Check now: if no retry follows, the application
+		// would otherwise see only a conflict and assume that nothing had committed.
 		r.Close()
 		if used := t.cluster.CheckID(ctx, st, t.ID); used != nil {
 			return result, false, used
@@ -115,7 +117,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	return result, true, err.AsError(t.ID, wire.ErrConflict)
 }
 
-// reasonOnePhase is the reason code for a one-phase commit, whose outcome the cluster cannot resolve.
+// reasonOnePhase is the reason code for a one-phase commit whose outcome is unknown.
 const reasonOnePhase = "ONE_PHASE"
 
 // onePhaseResult converts the outcome of a one-phase commit into the application's result.
@@ -162,7 +164,7 @@ func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *reque
 	}
 	if !ownCommitted {
 		// We could not commit our own branches, so the agents will. A Submit does not wait for the branches in
-		// OwnReceipts, so move them to Receipts before repeating it.
+		// OwnReceipts, so move ours to Receipts to make the repeated Submit below wait for them.
 		resp.Pending = append(resp.Pending, wire.Participants(body.OwnReceipts)...)
 		body.Receipts = slices.Concat(body.Receipts, body.OwnReceipts)
 		body.OwnReceipts = nil

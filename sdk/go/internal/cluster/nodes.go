@@ -36,7 +36,7 @@ type search struct {
 }
 
 // node returns the Status of the node to use. If the cached Status is missing or too old, it starts a search or joins
-// the one in progress. It does not repeat a search that fails.
+// the one in progress. If the search fails, node returns the error without retrying.
 func (c *Client) node(ctx context.Context) (*Status, *TryError) {
 	c.mu.Lock()
 	if st := c.status; st != nil && time.Since(st.at) <= statusAge {
@@ -58,7 +58,8 @@ func (c *Client) node(ctx context.Context) (*Status, *TryError) {
 	}
 }
 
-// ask queries all nodes concurrently. It prefers the leader, but uses the node that just failed only as a last resort.
+// ask queries all nodes concurrently and chooses one, preferably the leader. failed is the address at which the last
+// request failed, if any. That node is chosen only as a last resort.
 func (c *Client) ask(s *search, failed string) {
 	type answer struct {
 		status *Status
@@ -72,7 +73,7 @@ func (c *Client) ask(s *search, failed string) {
 		}()
 	}
 
-	var enough <-chan time.Time // a node that hangs must not delay every run
+	var enough <-chan time.Time // ends the search early, so that a hung node does not delay every run
 	for waiting := len(c.nodes); waiting > 0; waiting-- {
 		select {
 		case <-enough:
@@ -118,7 +119,7 @@ func (c *Client) statusAt(address string) (*Status, *TryError) {
 	case st.Leader == "" && !st.Ready:
 		err.Message = address + " has no known leader"
 		err.Details.Reason = "NO_LEADER"
-	case st.ClusterID == "": // the node has not applied its log yet, and our requests need the cluster id
+	case st.ClusterID == "": // requests need the cluster id, which the node learns by applying its Raft log
 		err.Message = address + " is still starting"
 		err.Details.Reason = "NOT_READY"
 	default:
@@ -127,8 +128,8 @@ func (c *Client) statusAt(address string) (*Status, *TryError) {
 	return st, err
 }
 
-// forget invalidates the cached Status, and returns false if st was no longer the cached one. failed names a node for
-// the next search to avoid, or is empty.
+// forget removes st from the cache. It does nothing and returns false if st is no longer cached. failed names a node
+// for the next search to avoid, or is empty.
 func (c *Client) forget(st *Status, failed string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -178,7 +179,8 @@ func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 	}
 }
 
-// block prevents new runs from starting while a Submit is being resent, until unblock is called.
+// block prevents new runs from starting until unblock is called. It is used while an unanswered Submit is being resent,
+// because new runs would lock more rows at a time when the cluster may be unable to commit.
 func (c *Client) block() (unblock func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -18,12 +18,13 @@ import (
 // tokens that name the holders. Any replica other than the holder rejects the call, and the code in this file resends
 // it. Each transmission is called a try.
 
-// A miss is a try that reached a replica other than the holder. The sender starts pausing between tries after
-// unpausedMisses, and gives up after maxMisses.
+// A miss is a try that reached a replica other than the holder. The sender starts pausing between tries when the number
+// of misses reaches unpausedMisses, and gives up when it reaches maxMisses.
 const (
 	maxMisses      = 256
 	unpausedMisses = 32
-	// stickyTries is the number of identical consecutive rejections after which new connections are used.
+	// stickyTries is the number of identical consecutive rejections after which the sender opens a new connection for
+	// each try, in the hope of reaching a different replica.
 	stickyTries = 4
 	// maxConnectFailures is how many tries in a row must fail to connect before the whole service counts as down.
 	maxConnectFailures = 16
@@ -52,8 +53,8 @@ type Exchange struct {
 	end string // wire.Prepare or wire.Drop to end a hold, or empty for an application's call
 }
 
-// Run returns the last reply and its verified header. The error is a *wire.Failure if Run gave up, or ctx.Err() if the
-// context ended first.
+// Run performs the exchange, and returns the last reply and its verified Concordat-Receipts header. The error is a
+// *wire.Failure if Run gave up, or ctx.Err() if the context ended first.
 func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 	var (
 		misses        int    // the number of "elsewhere" answers

@@ -15,7 +15,7 @@ import (
 // branch tracks which steps its savepoints belong to. For example, if only steps 0 and 2 use the orders database, that
 // branch has two savepoints. Undoing everything after step 0 means rolling back to the second savepoint.
 
-// A heldBranch is a branch together with the calls that have used it, so that later calls can be rolled back.
+// A heldBranch is a branch together with a record of the calls that have used it, which is needed to undo them.
 type heldBranch struct {
 	*localtx.Branch
 	calls []heldCall // oldest first, and never empty; calls[i] starts at savepoint number i+1
@@ -31,7 +31,8 @@ type heldCall struct {
 	wrote bool // the call may have written or locked rows
 
 	// lostLocks means that the call locked rows, as with SELECT FOR UPDATE, and then released the locks by rolling back
-	// its local transaction. The caller may still rely on those locks, so later calls must not write.
+	// its local transaction. The caller may assume that the rows are still locked, although another transaction can now
+	// change them. To prevent a lost update, later calls must not write.
 	lostLocks bool
 }
 
@@ -136,8 +137,8 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 		// result. For example, service A read a row through this service and then answered 404. A's call to this
 		// service is undone, yet A's caller may act on the 404, so later calls must see the same snapshot.
 		//
-		// Roll back to the first savepoint instead of ending the transaction. The savepoint stays open, and an empty
-		// placeholder call accounts for it.
+		// Roll back to the first savepoint instead of ending the transaction. The savepoint stays open, so record an
+		// empty placeholder call, because b.calls must have one entry per savepoint.
 		b.setCalls([]heldCall{{step: 0, ended: true}})
 		return b.RewindCalls(ctx, 1, true)
 	case kept == 0: // the hold is ending, or the branch's only call never finished, so the snapshot is not needed
@@ -151,7 +152,8 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 }
 
 // handOverForPrepare assigns the branch to the caller's final request, which prepares the hold. That request runs no
-// statements, so the branch would look read-only and skip the prepare. Carrying over the writes prevents that.
+// statements, so the branch would look read-only and skip the prepare. To prevent that, the branch is marked as having
+// written if any of its calls wrote.
 func (b *heldBranch) handOverForPrepare(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {

@@ -57,16 +57,17 @@ type Hold struct {
 	// mutex is locked by the request being served, and guards the fields below. It is a channel so that a wait can be
 	// cancelled. A request must acquire its own lock (localtx.Turns) before this one.
 	mutex    chan struct{}
-	unlink   func() bool   // stops ctx from cancelling the current request
+	unlink   func() bool   // detaches the current request, so that ending the hold no longer cancels it
 	borrowed []*heldBranch // the branches in use by the current request
-	deadline time.Time     // set by the first call
+	deadline time.Time     // when the hold expires; set by the first call
 	timer    *time.Timer   // fires at the deadline; nil before the first step
 	steps    []step        // the finished calls, oldest first
 	branches []*heldBranch // one per pool that the calls have used
 
-	// reads has one entry per request served. When a branch ends, the database that it read is recorded there. If the
-	// hold is rolled back and the run continues, a write based on those reads could lose an update, so Holder.Drop
-	// reports the databases to the caller.
+	// reads lists, for each request served, the databases that it read. A branch adds its database when it ends. The
+	// run may continue after the hold is rolled back, and a later write based on those reads could then overwrite a
+	// concurrent update. Holder.Drop therefore reports the databases to the caller, which fails the run if it writes to
+	// one of them.
 	reads []*branch.ProtectedReads
 }
 
@@ -145,9 +146,9 @@ func (h *Hold) unlock() {
 
 // supervise runs on its own goroutine for the life of the hold, and rolls back any remaining work when the hold ends.
 //
-// Until then, it pings the hold's connections between calls. If the first response is lost, the caller has no ticket
-// with which to end the hold, so an agent kills the hold's database sessions instead. The ping notices this, and frees
-// the connections without waiting for the timeout.
+// Until then, it pings the hold's connections between calls. This matters if the response to the first call is lost:
+// the caller then has no ticket with which to end the hold, so an agent kills the hold's database sessions instead. The
+// next ping fails, and supervise frees the connections without waiting for the hold to expire.
 func (h *Hold) supervise() {
 	for contexts.Sleep(h.ctx, pingInterval) && h.lock(h.ctx) {
 		if slices.ContainsFunc(h.branches, (*heldBranch).IsBroken) {

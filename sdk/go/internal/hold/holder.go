@@ -12,10 +12,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file matches incoming requests to the holds that this process keeps open. After each call, the service returns a
-// ticket: a token that names the service, this replica (the holder) and the call (a step of the hold). The run's next
-// request presents that ticket to continue in the same database transactions. A final request, with end=prepare or
-// end=drop in its header, prepares the hold or rolls it back.
+// This file matches incoming requests to the holds that this process keeps open. A hold records each call as a step.
+// The response to the call carries a ticket, a token that names the service, this replica (the holder) and that step.
+// The run's next request presents that ticket to continue in the same database transactions. A final request, with
+// end=prepare or end=drop in its header, prepares the hold or rolls it back.
 
 // These errors ask the sender to try again. The handler has not run, and the run has not failed.
 var (
@@ -37,8 +37,8 @@ type Holder struct {
 	draining bool             // the service is shutting down, and begins no new holds
 }
 
-// NewHolder returns a service's Holder. A nil maxHolds selects the default. rolledBack receives the callbacks of steps
-// that are rolled back, and must not block on them.
+// NewHolder returns a service's Holder. A nil maxHolds selects the default. When steps are rolled back, the Holder
+// calls rolledBack with the callbacks registered during those steps. rolledBack must not wait for them to finish.
 func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks []Callback)) (*Holder, error) {
 	if name != "" && !wire.ValidServiceName(name) {
 		return nil, fmt.Errorf("concordat: ServiceConfig.Name must be 1 to 64 characters from [A-Za-z0-9._-], got %q", name)
@@ -81,9 +81,9 @@ func (h *Holder) find(run wire.Run) *Hold {
 
 // Admission describes how a service must handle a request with respect to holds.
 type Admission struct {
-	Holding          bool         // whether the request must Enter a hold and ask for holds in its own calls
+	Holding          bool         // whether the request runs in a hold; if so, its outgoing calls ask for holds too
 	Tickets          wire.Tickets // the tickets to send with those calls
-	SecondCallAdvice string       // why a requested hold was not granted; included in any ErrSecondCall message
+	SecondCallAdvice string       // why no hold was granted; reported if the run then uses a database in two calls
 }
 
 // Admit decides whether a request needs a hold. If it returns a failure, the handler must not run.
@@ -95,7 +95,7 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	tickets := run.Tickets.With(wire.Ticket{Name: h.name, State: wire.Busy})
 
 	switch {
-	case run.End != "": // ending a hold always requires entering it
+	case run.End != "": // a request to end a hold skips the checks below
 	case !run.Hold:
 		return Admission{}, nil
 	case h.maxHolds == 0:
@@ -169,16 +169,18 @@ func (h *Holder) forget(ended *Hold) {
 
 // Drop handles an end=drop request by rolling back the hold.
 //
-// The run may continue afterwards. If it then wrote a value based on a read in the dropped hold, it could overwrite a
-// concurrent update undetected. The response therefore lists the databases at risk, and the caller rejects later writes
-// to them. If the hold had already ended, the list is unknown, and the response reports a conflict.
+// The run may continue afterwards, but the rollback ends the isolation of the hold's reads, so a write based on them
+// could cause a lost update. The response therefore lists the databases that the hold read at a level that prevents
+// lost updates, and the caller rejects later writes to them. If the hold has already ended, that list is unknown, and
+// the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
 	if found == nil || found.ctx.Err() != nil {
 		return hasEnded().Response()
 	}
 
-	// Hold.supervise performs the rollback. Let it wait for downstream services until the run times out.
+	// Cancelling the hold makes Hold.supervise roll it back, along with any holds that it began in other services.
+	// dropWait limits the wait for those services to the run's timeout.
 	found.dropWait.Store(int64(run.Timeout))
 	found.cancel()
 	<-found.ended

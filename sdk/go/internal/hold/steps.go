@@ -39,7 +39,8 @@ func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
 	return nil
 }
 
-// AddStep records the request as a step. Call it after EndCall. For the first step, remaining sets the hold's timeout.
+// AddStep records the request as a step. Call it after EndCall. The first step also starts a timer that cancels the
+// hold when the remaining time has elapsed.
 //
 // It returns the step's ticket, and a function that undoes the step, for use if the ticket is never sent. Both are nil
 // if there is nothing to hold.
@@ -64,7 +65,7 @@ func (h *Hold) UndoCall() bool { return h.rewind(len(h.steps)) }
 func (h *Hold) UndoAll() { h.rewind(0) }
 
 // TakeOver empties the hold, and transfers its branches and the work of all steps to the request that will prepare
-// them. That request responds with the special ticket done, which tells the caller that the hold is prepared.
+// them. That request includes the returned ticket in its response, to tell the caller that the hold is prepared.
 func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
 	for _, b := range h.branches {
 		b.handOverForPrepare(scope)
@@ -84,7 +85,7 @@ func (h *Hold) rewind(n int) bool {
 
 	for _, b := range h.branches {
 		if b.rewind(ctx, n) != nil {
-			h.rewind(0) // cannot fail, because it closes any connection that does not roll back
+			h.rewind(0) // always succeeds: if a full rollback fails, the connection is closed instead
 			return false
 		}
 	}

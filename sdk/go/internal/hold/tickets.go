@@ -92,7 +92,7 @@ func (r *Remotes) CheckDone() *wire.Failure {
 }
 
 // ExpectsTickets reports whether the tickets returned by an application call are consistent with the tickets sent. It
-// returns false in the following cases, because this request would never prepare the work behind the returned tickets:
+// returns false in the following cases, because this request would never ask the services to prepare the held work:
 //
 //   - The call did not ask for a hold at all.
 //   - A returned ticket carries a state instead of identifying a call. The states are "done", for a hold that is

@@ -14,8 +14,9 @@
 //  4. The handler returns. The branch is prepared, and the order commits if the whole run does.
 //
 // Unlike separate transactions, savepoints share their connection, locks, snapshot and settings. Where this package
-// cannot hide the difference, it fails the run. It sees the request only through a [Scope], whose [Turns] provides the
-// request lock that serializes statements. See docs/design/libraries/localtx.md for the specification.
+// cannot hide the difference, it fails the run. The package accesses the request only through a [Scope]. The Scope's
+// [Turns] provides the request lock, which makes statements run one at a time. See docs/design/libraries/localtx.md for
+// the specification.
 package localtx
 
 import (
@@ -67,9 +68,11 @@ type Branch struct {
 	shared      sharedReads    // the queries that share the open savepoint; see sharedreads.go
 	history     writeHistory   // whether the branch has written in any call
 	writers     int            // the number of local transactions that have sent a write
-	firstReader *Tx            // the transaction that may have established the snapshot, or nil
+	firstReader *Tx            // the first local transaction that may have taken the branch's snapshot, or nil
 
-	// LostLocks reports whether a rollback in an earlier call released row locks on which the caller still relies.
+	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
+	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write
+	// could lose an update and is rejected.
 	LostLocks bool
 
 	callState
@@ -164,7 +167,7 @@ func (b *Branch) CommitOnePhase(ctx context.Context) error {
 // close returns the cleanup SQL to send before the prepare. It also discards the connection if its session state could
 // leak into the pool.
 func (b *Branch) close() []string {
-	// Do not let the pool's next user inherit a setting such as a role. That could happen in two ways:
+	// The pool's next user must not inherit a setting such as a role, so discard the connection in two cases:
 	//
 	//   - The application changed the session on a connection that it still holds, and may not have undone the change.
 	//   - A call in a hold changed the session. The library restores the original values between calls, but the
@@ -173,7 +176,8 @@ func (b *Branch) close() []string {
 		b.Discard()
 	}
 
-	// Release the last local transaction's savepoint before preparing, because it may be read-only.
+	// Release the last local transaction's savepoint first. If that transaction was read-only, the mode remains in
+	// effect until the release, and would prevent the branch from writing its marker.
 	return slices.Concat(b.releaseTxSavepoint(), b.transferLocks())
 }
 
@@ -184,7 +188,9 @@ func (b *Branch) Rollback(ctx context.Context) {
 	}
 	b.CloseRows()
 
-	// The application's reset of a setting may have been refused or rolled back, so do not reuse the connection.
+	// An application that changes a session setting normally resets it before releasing the connection. After a
+	// failure, however, the library may have rejected that statement, or a rollback may undo it. Discard the connection
+	// so that the pool's next user cannot inherit the setting.
 	if b.session.changed() {
 		b.Discard()
 	}

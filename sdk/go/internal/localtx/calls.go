@@ -47,14 +47,15 @@ func (b *Branch) BeginCall() error {
 // EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
 // locks on which its caller may still rely; see checkReleasedLocks for an example.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	// Writes.Wrote is reset for the next call, so carry it over into the branch's history. Otherwise a write that a
-	// stored function made in this call could be blamed on a later call's queries (see sharedreads.go).
+	// Writes.Wrote is reset for the next call, so record the write in b.history. PostgreSQL reports only whether the
+	// branch has ever written. If a query in a later call failed, the library could otherwise conclude that rolling
+	// back the query had undone a write, and fail the run needlessly (see sharedreads.go).
 	if b.Writes.Wrote {
 		b.history = max(b.history, mayHaveWritten)
 	}
 
-	// In PostgreSQL, the SQL that restores the settings is sent with the next statement. In MariaDB and MySQL, user
-	// variables are restored immediately.
+	// In PostgreSQL, the SQL that restores the settings is queued and sent with the next statement. In MariaDB and
+	// MySQL, user variables are restored immediately.
 	if b.TracksSettings {
 		b.deferred = append(b.deferred, b.Dialect.Settings.EndCall())
 	}
@@ -76,9 +77,10 @@ func (b *Branch) EndCall() (lostLocks bool, _ error) {
 // RollbackCall rolls back the current call, including its open local transactions. The branch keeps its snapshot.
 func (b *Branch) RollbackCall(ctx context.Context) error { return b.rollbackToCall(ctx, b.Depth) }
 
-// RewindCalls rolls back the call at depth and all later calls. It releases the savepoint unless keepSavepoint is set.
+// RewindCalls rolls back the call at depth and all later calls. It then releases the savepoint that marks the start of
+// that call, unless keepSavepoint is set.
 func (b *Branch) RewindCalls(ctx context.Context, depth int, keepSavepoint bool) error {
-	then := b.RestoreVariables() // a call that panicked or was cancelled has left its user variables set
+	then := b.RestoreVariables() // a call that panicked or was cancelled may have left user variables set
 	if !keepSavepoint {
 		then = append(then, "RELEASE "+callSavepoint(depth))
 	}
@@ -113,9 +115,9 @@ func (s *Statement) checkReleasedLocks() error {
 		return nil
 	}
 
-	// The SQL scanner counts locking as writing, so a query that "writes" without containing DML is a locking read,
-	// such as SELECT FOR UPDATE. Tx.rollback uses lockingRead and changedRows to recognize a transaction that only
-	// locked rows.
+	// The SQL scanner also sets the Write trait for statements that lock rows. A query that has this trait but contains
+	// no DML is therefore a locking read, such as SELECT FOR UPDATE. Tx.rollback uses lockingRead and changedRows to
+	// recognize a transaction that only locked rows.
 	if s.traits.Read && !s.traits.ContainsDML {
 		s.tx.lockingRead = true
 		return nil
@@ -128,7 +130,9 @@ func (s *Statement) checkReleasedLocks() error {
 	return nil
 }
 
-// CheckHiddenWrite applies the rule of checkReleasedLocks at the end of a call, to catch writes by stored functions.
+// CheckHiddenWrite fails the run if this call wrote after an earlier call released its row locks. It asks the database
+// at the end of the call, because checkReleasedLocks sees only the SQL text and so misses writes made by the
+// application's stored functions.
 func (b *Branch) CheckHiddenWrite() error {
 	if !b.LostLocks {
 		return nil

@@ -103,8 +103,8 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 // if the writer's rollback undoes it.
 func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
 
-// await waits up to d for the transaction to end. It releases the request lock while waiting, because the transaction
-// needs that lock to make progress.
+// await waits up to d for the transaction to end. Meanwhile, it releases the request lock, which serializes the
+// request's statements, so that the transaction can make progress.
 func (tx *Tx) await(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -120,7 +120,8 @@ func (tx *Tx) await(ctx context.Context, d time.Duration) {
 }
 
 // becomeCurrent makes tx the current transaction, and suspends the previous one, which must not have written. It
-// returns the SQL that sets the savepoint for tx, and reapplies anything that tx gave up when it was last suspended.
+// returns the SQL that sets the savepoint for tx. If tx was suspended, that SQL also restores its SET LOCAL values and
+// nested savepoints.
 func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	b := tx.branch
 	if b.current != nil {
@@ -138,7 +139,7 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 		statements = []string{"SAVEPOINT " + txSavepoint}
 	case b.savepoint != unused:
 		// In PostgreSQL, savepoints with the same name pile up, so release the previous one first. No SQL is needed if
-		// a savepoint was set in advance and is still unused.
+		// the existing savepoint is unused, meaning that no statement has run in it yet.
 		statements = append(b.releaseTxSavepoint(), "SAVEPOINT "+txSavepoint)
 	}
 	b.savepoint = used
@@ -199,9 +200,9 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
 
-	// In MariaDB and MySQL, a read needs no setup. The statement may be a savepoint command, however, such as RELEASE
-	// SAVEPOINT, so create each savepoint that it names. That is impossible if the writer uses the same name, because
-	// the writer's savepoint would be replaced.
+	// In MariaDB and MySQL, a read needs no setup. However, a command such as RELEASE SAVEPOINT would fail, because
+	// only the writer's savepoints exist in the database. So first create each savepoint that the statement names. If
+	// the writer has a savepoint of the same name, fail the run rather than replace it.
 	var statements []string
 	for _, own := range s.traits.Savepoints {
 		if lastNamed(writer.nested, own.Name) >= 0 {
@@ -236,8 +237,8 @@ func (s *Statement) endBeside() {
 		_ = tx.suspend()
 	case b.TracksSettings:
 		// A single statement has no settings to save, but it may have called a function that changed the session. The
-		// rollback below would silently undo that change, so first call the Suspend routine, which raises an error if
-		// it finds one.
+		// rollback below would silently undo that change, so first call Concordat's suspend_settings routine, which
+		// raises an error if it detects the change.
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
 
@@ -246,7 +247,8 @@ func (s *Statement) endBeside() {
 	}
 }
 
-// otherReaders returns the other open transactions that have read, and are not marked as stale yet.
+// otherReaders returns the other open transactions that have read data, except for those that checkLostUpdate has
+// already marked as stale.
 func (tx *Tx) otherReaders() (readers []*Tx) {
 	for _, other := range tx.branch.open {
 		if other != tx && other.read && !other.stale {

@@ -31,13 +31,13 @@ type savepointState int
 
 const (
 	absent savepointState = iota // the savepoint does not exist
-	unused                       // set in advance, and no statement has run in it yet
+	unused                       // it was set in advance, and no statement has run since
 	used                         // the next transaction must release it and set it again
 )
 
 // Tx is one of the application's local transactions. It is guarded by the request lock.
 type Tx struct {
-	scope  *Scope // the request that began it; in a hold, branch.scope moves on to later requests
+	scope  *Scope // the request that began it; unlike branch.scope, this stays fixed across the calls in a hold
 	branch *Branch
 
 	implicit  bool            // it wraps a single statement outside any explicit transaction
@@ -56,7 +56,7 @@ type Tx struct {
 	settings  localSettings // its SET LOCAL values
 
 	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
-	changedRows bool // it sent any other kind of write; tracked only by checkReleasedLocks
+	changedRows bool // it sent a write other than a locking read; tracked only by checkReleasedLocks
 
 	// These fields describe how the transaction has overlapped with others; see overlap.go.
 	//
@@ -74,8 +74,9 @@ type savepoint struct {
 	readsBeside    int // the number of reads by other transactions that could see this one's writes
 	settingChanges int // the number of statements that changed a setting
 
-	// inexact means that the transaction changed settings after this savepoint, and was then suspended. The savepoint
-	// is recreated when the transaction resumes, so rolling back to it would not undo those changes.
+	// inexact means that rolling back to this savepoint would fail to undo a SET LOCAL. This happens if the transaction
+	// runs SAVEPOINT, then SET LOCAL, and is then suspended. When it resumes, the library reapplies the setting first
+	// and recreates the savepoint afterwards.
 	inexact bool
 }
 
@@ -120,7 +121,7 @@ func (tx *Tx) mark(name string) savepoint {
 	return savepoint{name: name, effects: tx.scope.Effects.Count(), readsBeside: tx.readsBeside, settingChanges: tx.settings.changes}
 }
 
-// End commits or rolls back the transaction. A rollback never returns an error: if it fails, so does the whole branch.
+// End commits or rolls back the transaction. A failed rollback fails the whole branch instead of returning an error.
 func (tx *Tx) End(commit bool) error {
 	defer tx.signalEnded()
 
@@ -170,8 +171,8 @@ func (tx *Tx) commit() error {
 }
 
 // needsReadOnlyCheck reports whether the library must verify that a read-only transaction did not write. MariaDB and
-// MySQL cannot make a savepoint read-only, so a stored routine could write unnoticed. The library detects this by
-// comparing the session's write counters before and after the transaction.
+// MySQL cannot make a savepoint read-only, so one of the application's stored routines could write unnoticed. The
+// library detects this by comparing the session's write counters before and after the transaction.
 func (tx *Tx) needsReadOnlyCheck() bool {
 	return tx.ReadOnly && tx.branch.Dialect.CountsWrites
 }
@@ -218,9 +219,10 @@ func (tx *Tx) leave() {
 	b.open = slices.DeleteFunc(b.open, func(other *Tx) bool { return other == tx })
 }
 
-// rewind handles the effects that the database cannot undo when it rolls back to the savepoint. Later calls and
-// callbacks are marked as rolled back, and the request checks those marks before it prepares. If another transaction
-// may have read the writes that are being undone, the request can no longer succeed.
+// rewind handles the effects that the database cannot undo when it rolls back to the savepoint. Calls made and
+// callbacks registered since the savepoint are marked as rolled back, so that the request can check, before it
+// prepares, that it will not commit work that the application meant to undo. If another transaction may have read the
+// writes that are being undone, the request can no longer succeed.
 func (tx *Tx) rewind(to savepoint) {
 	// Read-only transactions routinely end with a rollback, which does not mean that their calls should be undone.
 	if !tx.ReadOnly && !tx.implicit {
@@ -246,8 +248,8 @@ func (tx *Tx) countWriter() {
 	}
 }
 
-// presetTxSavepoint returns the SQL that sets the next transaction's savepoint in advance, saving a round trip. It
-// applies only to databases in which every statement needs a savepoint.
+// presetTxSavepoint returns the SQL that sets the next transaction's savepoint in advance, saving a round trip. It does
+// so only in PostgreSQL, where every statement needs a savepoint because an error would otherwise abort the branch.
 func (b *Branch) presetTxSavepoint(d *branch.Dialect) []string {
 	if !d.ErrorAborts {
 		return nil

@@ -16,7 +16,8 @@ import (
 // A Handle represents a connection as the application sees it, from checkout to release. The application expects each
 // connection to have its own database session, but all handles in a branch share one.
 type Handle struct {
-	// AcquiredWith is the context with which the connection was acquired. If nil, the context of its first use applies.
+	// AcquiredWith is the context with which the connection was acquired. If it is nil, the context passed when the
+	// handle is first used takes its place.
 	AcquiredWith context.Context
 
 	attached bool // whether the handle has been used; see attach
@@ -32,7 +33,8 @@ func (h *Handle) Release() { h.released.Store(true) }
 func (h *Handle) ChangedSession() bool { return h.changedSession.Load() }
 
 // routing returns ctx with the values of the context that acquired the connection. A pool's hooks may select a tenant
-// from those values. Inside a run, the real connection is acquired later, but the hooks must see the same values.
+// from those values. Inside a run, the real connection is not acquired until the handle is used, possibly with a
+// different context, but the hooks must still see the original values.
 func (h *Handle) routing(ctx context.Context) context.Context {
 	if h.AcquiredWith == nil {
 		return ctx
@@ -46,14 +48,16 @@ type sessionState struct {
 	changes   int     // the number of statements that have changed the session
 	changedBy *Handle // the handle that made the latest change in this request, or nil
 
-	// unknownSetter is the transaction that changed an unidentified local setting, for example by calling set_config
-	// with a computed name, or nil if there is none. The library cannot revert that setting for the next transaction.
+	// unknownSetter is the transaction, if any, that changed a local setting whose name the library could not
+	// determine, as when set_config is called with a computed name. The library cannot revert the change, so any other
+	// transaction would inherit it.
 	unknownSetter *Tx
 
-	// unrestorable means that the library cannot revert some change, so no further call in the hold may use the branch.
+	// unrestorable means that the library cannot revert one of the changes to the session. In a hold, later calls would
+	// inherit the change, so they must not use the branch.
 	unrestorable bool
 
-	readOnlyMayDiffer bool // the read-only default may have changed since the branch began
+	readOnlyMayDiffer bool // the session's default access mode may have changed since the branch began
 }
 
 func (s *sessionState) changed() bool { return s.changes > 0 }

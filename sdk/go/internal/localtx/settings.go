@@ -2,13 +2,13 @@ package localtx
 
 import "encoding/hex"
 
-// localSettings tracks one local transaction's SET LOCAL values. Inside a branch, a commit only releases a savepoint,
-// and PostgreSQL keeps those values, so the next local transaction would inherit a tenant or role. The library
-// therefore calls stored routines to save and restore the previous values.
+// localSettings tracks one local transaction's SET LOCAL values. Inside a branch, committing a local transaction only
+// releases a savepoint, which does not revert SET LOCAL. The next local transaction would inherit the values, such as a
+// tenant id or a role. The library therefore calls Concordat's stored routines to save and restore the previous values.
 //
-// A stored function can also change a setting without the SQL showing it. An administrator lists such settings in the
-// concordat.setting table, and the routines check them for changes. A branch skips the routines if that table is empty
-// and no statement changes a setting; see Branch.TracksSettings.
+// The application's own stored functions can also change settings, which the library cannot see in the SQL text. An
+// administrator lists such settings in the concordat.setting table, and Concordat's routines check them for changes. A
+// branch skips the routines if that table is empty and no statement changes a setting; see Branch.TracksSettings.
 //
 // If two local transactions are open at once, they alternate on the connection (see overlap.go). The inactive one is
 // suspended: its values are saved and reverted, and then reapplied when it resumes.
@@ -17,8 +17,8 @@ type localSettings struct {
 	changes   int    // the number of statements in the transaction that have changed a setting
 }
 
-// saveSettings returns the SQL that records the current values of settings before a statement changes them. local and
-// session name the settings that the statement changes for the transaction and for the session.
+// saveSettings returns the SQL that records the current values of settings before a statement changes them. local lists
+// the settings that it changes with transaction scope, and session lists those with session scope.
 func (tx *Tx) saveSettings(local, session []string) []string {
 	// Session-level changes need to be saved only in a hold, where another call may follow.
 	needed := len(local) > 0 || len(session) > 0 && tx.branch.IsHeld()
@@ -30,10 +30,10 @@ func (tx *Tx) saveSettings(local, session []string) []string {
 	return []string{tx.branch.Dialect.Settings.Save(local, session)}
 }
 
-// keepSettings tells the stored routines that the application deliberately changed these session settings. Otherwise,
-// the routines would assume that a stored function had made the change, and would fail the run. This is needed even if
-// TracksSettings is false, because role and search_path are checked before every prepare. If the SQL fails, the branch
-// becomes unusable.
+// keepSettings tells Concordat's routines that the application changed these session settings explicitly. Otherwise,
+// they would mistake the change for a hidden side effect of an application function, and fail the run. They must be
+// told even if TracksSettings is false, because role and search_path are checked before every prepare. If the call to
+// the routines fails, the branch becomes unusable.
 func (tx *Tx) keepSettings(session []string) {
 	b := tx.branch
 	if len(session) == 0 || tx.aborted || b.Dialect.Settings == nil {
@@ -41,15 +41,16 @@ func (tx *Tx) keepSettings(session []string) {
 	}
 
 	keep := b.Dialect.Settings.Keep(session)
-	if tx.implicit { // a single statement's transaction is over, so this can share the next round trip
+	if tx.implicit { // an autocommit transaction has no further statements, so wait for the next round trip
 		b.deferred = append(b.deferred, keep)
 	} else {
-		_ = b.Send(keep) // send it now, since the next statement may call a function that changes them again
+		_ = b.Send(keep) // send it now, before the next statement can call a function that changes the settings again
 	}
 }
 
-// resumeSettings returns the SQL that follows the savepoint when a transaction starts or resumes. The SQL reapplies
-// any suspended settings, and makes the savepoint read-only if readOnly or the session's default requires that.
+// resumeSettings returns the SQL to run right after SAVEPOINT when a local transaction starts or resumes. The SQL
+// reapplies any suspended settings, and makes the savepoint read-only if readOnly or the session's default requires
+// that.
 func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	d := tx.branch.Dialect
 	if tx.settings.suspended != "" {

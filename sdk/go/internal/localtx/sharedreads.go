@@ -15,12 +15,12 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// writeHistory records whether a branch has written, across all its calls.
+// writeHistory records whether a branch has written, in this call or in an earlier call of the same hold.
 type writeHistory int
 
 const (
 	hasNotWritten  writeHistory = iota
-	mayHaveWritten              // a hidden write is possible, so the database must be asked
+	mayHaveWritten              // the SQL showed no write, but only the database can rule one out
 	hasWritten
 )
 
@@ -71,9 +71,9 @@ func (b *Branch) askHistory() error {
 
 // noteInHistory updates the branch's write history for a statement that is about to be sent.
 //
-// Any statement that cannot share a savepoint counts as a possible write, even a plain read inside a local transaction.
-// If such a read wrote through a view and went unrecorded, endSharedRead would later blame the write on the shared
-// reads, and fail the run for no reason.
+// Any statement that cannot share a savepoint counts as a possible write, even a plain read inside a local transaction,
+// which could write through a view. Otherwise, endSharedRead could later attribute that write to the shared reads,
+// conclude that it had been undone, and fail the run needlessly.
 func (s *Statement) noteInHistory() {
 	switch b := s.branch; {
 	case s.traits.Write:
@@ -105,8 +105,9 @@ func (s *Statement) endSharedRead() {
 }
 
 // closeSharedReads ends the sharing, and returns the SQL to send after the savepoint is released. Even a plain read can
-// change a setting, through a view that calls a function. After a single read, the settings are restored as after any
-// local transaction. After several, a change is an error, because the later reads may have run with the wrong setting.
+// change a setting, through a view that calls a function. After a single read, the SQL restores the settings, as at the
+// end of any local transaction. After several reads, it raises an error if a setting has changed, because the later
+// reads may have run with the wrong setting.
 func (b *Branch) closeSharedReads() []string {
 	count := b.shared.count
 	b.shared = sharedReads{}

@@ -44,8 +44,8 @@ type Statement struct {
 	branch  *Branch
 	tx      *Tx
 	traits  sqltext.Traits // what the statement may do, judging by its SQL text
-	nested  []savepoint    // the savepoints that tx will have if the statement succeeds
-	beside  bool           // it runs inside another transaction's savepoint; see overlap.go
+	nested  []savepoint    // the application's savepoints in tx, assuming that the statement succeeds
+	beside  bool           // the statement runs inside another local transaction's savepoint; see overlap.go
 	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
 
 	cancel func()
@@ -90,7 +90,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 		switch {
 		case branch.IsBadConn(err):
 			return b.LoseAfter(err) // mark the branch as unusable, and hide ErrBadConn
-		case s.beside && scope.Failures.Failure() != nil: // the failure is more informative than the database's error
+		case s.beside && scope.Failures.Failure() != nil: // the run's failure explains more than err does
 			return scope.Failures.Failure()
 		}
 		return err
@@ -125,8 +125,9 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Wait while another local transaction has uncommitted writes. If writer is not nil, waiting did not help, and the
-	// statement must run inside that transaction's savepoint (see overlap.go).
+	// Local transactions share the connection, so wait while another one has uncommitted writes. If the wait would
+	// deadlock or takes too long, awaitWriter returns that transaction, and the statement must run inside its savepoint
+	// (see overlap.go).
 	writer, err := s.awaitWriter()
 	if err != nil {
 		return err
@@ -147,8 +148,9 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Make sure that the statement does not rely on an outdated snapshot, or on row locks that an earlier call released
-	// by rolling back its local transaction.
+	// Reject the statement if it would get weaker isolation than the application may expect. A write could lose an
+	// update if an earlier call in the hold locked rows and then released them with a local rollback. A local
+	// transaction could read stale data if it inherits an earlier one's snapshot instead of taking its own.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}
@@ -192,8 +194,9 @@ func (s *Statement) enter(writer *Tx) (err error) {
 	switch {
 	case b.current == tx: // the savepoint is already in place
 	case tx.aborted:
-		// An earlier statement of this transaction failed while running inside another transaction's savepoint. It was
-		// rolled back at once, so the database would not reject this statement as it normally does after an error.
+		// An earlier statement of this transaction failed while running inside another transaction's savepoint. The
+		// library rolled that statement back at once, so the database no longer considers the transaction aborted. The
+		// library must therefore reject further statements itself.
 		err = b.scope.Failures.Fail(Overlap("one continued after its statement failed while another had uncommitted writes"))
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
@@ -242,9 +245,10 @@ func (s *Statement) record() error {
 		return nil
 	}
 
-	// The statement looks like a read, but may write through a stored function. BeforeRead takes the baseline for
-	// detecting that. An autocommit statement needs no baseline of its own if it is allowed to write and no other
-	// transaction is open, because only the request as a whole will be checked for writes.
+	// The statement looks like a read, but may write through a stored function. BeforeRead takes a baseline so that
+	// such a write can be detected later. Normally each local transaction needs its own baseline. The request's
+	// baseline is enough for an autocommit statement that is allowed to write, provided that no other local transaction
+	// is open.
 	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone {
 		return b.BeforeRead(nil)
 	}
@@ -292,7 +296,8 @@ func (b *Branch) CloseRows() {
 func (b *Branch) CompleteStatement() {
 	s := b.last
 	b.CloseRows()
-	// After a failure, the database transaction may no longer exist, and any SQL that we sent would commit on its own.
+	// Send no SQL once the run has failed. The database transaction may no longer exist, in which case the SQL would
+	// commit on its own.
 	if s == nil || b.scope.Failures.Failure() != nil {
 		return
 	}
@@ -341,7 +346,8 @@ func (s *Statement) assessError() {
 	}
 
 	// This is a driver error. The driver may have sent nothing, for example after an argument type error, or may have
-	// closed the connection to interrupt the statement. Test the connection now, while the cause is still known.
+	// closed the connection to interrupt the statement. Test the connection now, so that if it is broken, this
+	// statement's error is reported as the cause.
 	interrupted := errors.Is(s.err, context.DeadlineExceeded) || errors.Is(s.err, context.Canceled)
 	if !interrupted && !b.Dialect.ErrorAborts {
 		return
@@ -356,8 +362,8 @@ func (s *Statement) assessError() {
 	}
 }
 
-// WhenIdle calls f while the statement's connection is idle. It fails if the request accepts no more work, because the
-// branch may belong to a later call by then.
+// WhenIdle calls f while the statement's connection is idle. It fails if the request accepts no more work, because a
+// held branch may already have passed to the next call.
 func (s *Statement) WhenIdle(f func() error) error {
 	return s.tx.scope.Turns.InTurn(context.Background(), func() error {
 		s.branch.CompleteStatement()

@@ -10,9 +10,9 @@ import (
 )
 
 // A handler may send statements from several goroutines, but a branch has only one connection. The statements therefore
-// take turns by acquiring the request lock. A statement counts as admitted from the moment it
-// starts waiting for that lock. A request ends in two stages: first it admits no new statements and lets the admitted
-// ones finish, and then it rejects everything.
+// take turns by acquiring the request lock. A statement is "admitted" once it starts waiting for that lock. A request
+// ends in two stages. In the first, it rejects new statements but lets the admitted ones finish. In the second, it also
+// rejects any that are still waiting.
 
 // Turns serializes a request's statements, and rejects new work once the request has failed or ended. It is safe for
 // concurrent use.
@@ -67,12 +67,12 @@ func (t *Turns) interruption() error {
 	return t.refusal(t.ended)
 }
 
-// refusal returns an error if the work must be rejected. tooLate says whether the request has ended as far as this work
-// is concerned: pass t.ending for new work, and t.ended for admitted work. The caller must hold mu.
+// refusal returns an error if the work must be rejected. New and admitted work are cut off at different stages, so
+// tooLate must be t.ending for new work and t.ended for admitted work. The caller must hold mu.
 func (t *Turns) refusal(tooLate bool) error {
 	cause := t.ctx.Err()
 	if failure := t.failures.Failure(); failure != nil {
-		failure = failure.ForLaterWork() // hide a conflict's database error, so that the handler does not retry locally
+		failure = failure.ForLaterWork() // omit a conflict's database error, or the handler might retry in vain
 		if !tooLate {
 			return failure
 		}
@@ -101,7 +101,7 @@ func (t *Turns) InTurn(ctx context.Context, f func() error) error {
 	select {
 	case t.turn <- struct{}{}:
 		defer t.EndTurn()
-	case <-ctx.Done(): // the lock was not acquired, and MayContinue returns an error
+	case <-ctx.Done(): // MayContinue will return an error, so f never runs without the lock
 	}
 	if err := t.MayContinue(ctx); err != nil {
 		return err
@@ -117,7 +117,7 @@ func (t *Turns) MayContinue(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// join returns a context that ends with ctx or with the request.
+// join returns a context that is cancelled as soon as either ctx or the request's context is done.
 func (t *Turns) join(ctx context.Context) (context.Context, func()) {
 	if ctx.Done() == t.ctx.Done() {
 		return ctx, func() {}
@@ -137,7 +137,7 @@ func (t *Turns) StopAdmitting() (busy bool) {
 	return t.statements.Load() > 0
 }
 
-// AwaitStatements rejects new work, and waits for statements on other goroutines. The request's timeout bounds the
+// AwaitStatements rejects new work, and waits for the admitted statements to finish. The request's timeout bounds the
 // wait.
 func (t *Turns) AwaitStatements() {
 	t.AwaitCancelled()

@@ -20,8 +20,8 @@ import (
 // its branches open between calls, they belong to the hold, and the request only borrows them.
 
 // Branches contains a request's database transactions, one branch per pool. The exported methods are safe for
-// concurrent use. Methods that access the list or hold field require the request lock, which makes the request's
-// statements run one at a time. Turns.InTurn calls a function with that lock held.
+// concurrent use. The request lock, which Turns.InTurn acquires, makes the request's statements run one at a time. It
+// must be held when calling an unexported method that accesses bs.list or bs.hold.
 type Branches struct {
 	scope     *localtx.Scope
 	effects   *Effects // the request's record of calls, callbacks and receipts
@@ -52,7 +52,7 @@ func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext
 
 // Do executes the application's statements in the request's branch; see localtx.Scope.Do. If ctx belongs to a different
 // request, the application has shared a connection between requests. The statements would commit with the wrong
-// transaction, so Do fails the request in ctx instead.
+// transaction, so Do does not execute them, and fails the request that ctx belongs to.
 func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
 	if other := From(ctx); other != nil && other.Branches != bs {
 		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction that belongs to another request "+
@@ -69,7 +69,8 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 	}
 
 	// The run may already hold locks or connections if this is a service, if it has another branch, or if it has made a
-	// call (Exposed). A long wait for the pool could then deadlock, so MayBlockOthers limits the wait.
+	// call (Exposed). Waiting for a connection could then deadlock, because the pool's current users may be waiting for
+	// this run. Setting MayBlockOthers limits the wait.
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
 	bs.usedPool = true
@@ -201,8 +202,8 @@ func (bs *Branches) prepare() error {
 			b.Rollback(ctx)
 		}
 
-		// Only a service releases the connection. A caller needs it to commit, and the pool's other connections may all
-		// be waiting for this branch's locks.
+		// A service is now finished with the connection. A caller keeps it in order to commit the branch later: it
+		// might not get another one, because every connection in the pool could be waiting for this branch's locks.
 		if err == nil && bs.inService {
 			b.Release()
 		}
@@ -244,8 +245,9 @@ func (bs *Branches) leaveHold() {
 	bs.list = nil
 }
 
-// branchToPoll selects the branch whose outcome a service polls to decide which callbacks to run. It prefers a branch
-// that wrote, because a read-only branch may be on a replica that cannot prepare.
+// branchToPoll selects the branch whose outcome a service polls to decide which callbacks to run. Only a prepared
+// branch can be polled, so it prefers one that wrote. A read-only branch may be on a replica, which cannot prepare
+// transactions.
 func (bs *Branches) branchToPoll() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {

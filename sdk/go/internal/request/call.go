@@ -25,7 +25,7 @@ import (
 type Calls struct {
 	Log wire.CallLog // the calls made so far, for diagnostics
 
-	sender    hold.Sender    // what is needed to sign a call, and where to record failures
+	sender    hold.Sender    // signs calls and records failures
 	turns     *localtx.Turns // rejects new calls once the request has failed or ended
 	effects   *Effects       // stores the result of each call until the request ends
 	usedPool  func() bool    // reports whether the request has used a database itself
@@ -76,7 +76,7 @@ func (c Call) Do(ctx context.Context) error {
 }
 
 // Undelivered reports that Do accepted a response but the application received an error, for example while reading the
-// body. The receipts identify the response.
+// body. The receipts argument is the response's Concordat-Receipts header, which identifies the response.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	if r := From(ctx); r != nil {
 		r.Effects.setUndelivered(slices.Concat(c.Redirects, receipts), cause)
@@ -107,10 +107,10 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		return err
 	}
 
-	// Each request in a redirect chain is a separate call here, but the application sees only the last result. The
-	// adapter cannot tell whether the HTTP client will follow a redirect, so it reports each one as undelivered. This
-	// call shows that the client did follow them, so cancel those reports. If this call fails, the work of the whole
-	// chain is discarded.
+	// Each request in a redirect chain is a separate call here, but the application sees only the last result. Suppose
+	// that a POST is redirected to a GET. When the redirect arrives, the adapter cannot tell whether the HTTP client
+	// will follow it, so it calls Undelivered for the POST. The GET, which lists the POST's response in c.Redirects,
+	// proves that the client did, so clear the undelivered mark. If the GET fails, the POST's work is discarded too.
 	cs.effects.setUndelivered(c.Redirects, nil)
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
@@ -250,8 +250,9 @@ func (cs *Calls) secondCallAdvice(participant string, response wire.Response) st
 		return advice
 	}
 
-	// Prefer the service's explanation if the cause may be invisible from here: a hold was requested but not used, or
-	// the service is not a "leaf", meaning that it may have made calls of its own or used several pools.
+	// Prefer the service's explanation if the cause may be invisible from here: the run uses holds, which should have
+	// prevented the error, or the service is not a "leaf", meaning that it may have made calls of its own or used
+	// several pools.
 	if serviceKnowsMore := cs.sender.Holding || !response.Leaf; serviceKnowsMore && response.Reason != "" {
 		return "A service reports: " + response.Reason
 	}

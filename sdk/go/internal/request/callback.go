@@ -21,8 +21,8 @@ func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false)
 // AfterRollback registers f to run if either the run or an enclosing local transaction rolls back.
 func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true) }
 
-// addCallback registers f together with the current goroutine, which Effects.RollBack uses to check that the callback
-// belongs to the local transaction being rolled back.
+// addCallback registers f and records the current goroutine. When a local transaction rolls back, Effects.RollBack can
+// be sure that f belongs to it only if the same goroutine began the transaction.
 func (es *Effects) addCallback(f func(), onRollback bool) error {
 	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
 }
@@ -70,7 +70,7 @@ func (e *effect) runIfOutcomeMatches(committed bool) {
 	}
 }
 
-// RunCallbacks invokes the callbacks in order with the outcome.
+// RunCallbacks calls the callbacks in order, passing the outcome to each.
 func RunCallbacks(callbacks []hold.Callback, committed bool) {
 	for _, callback := range callbacks {
 		callback(committed)
@@ -84,8 +84,8 @@ func LogPanic(id string) {
 	}
 }
 
-// watches is a set of channels, one per request with pending callbacks. A channel is closed once its callbacks have run
-// or been discarded.
+// watches is the set of channels that WaitForCallbacks waits on, one per request with pending callbacks. Each channel
+// is closed once the request's callbacks have run or been discarded.
 var watches sync.Map
 
 // WaitForCallbacks waits for the callbacks that are pending now.
@@ -110,7 +110,7 @@ func inBackground(id string, run func()) {
 			watches.Delete(finished)
 			close(finished)
 		}()
-		defer LogPanic(id) // as net/http does for the handler
+		defer LogPanic(id) // a panicking callback must not crash the server
 		run()
 	}()
 }

@@ -30,7 +30,7 @@ type Effects struct {
 
 	mu        sync.Mutex
 	list      []*effect       // in the order in which they were added
-	inherited []hold.Callback // the callbacks of earlier calls, if this request prepares a hold
+	inherited []hold.Callback // the callbacks of earlier calls, if this request is the one that prepares their hold
 	sum       Summary
 }
 
@@ -40,8 +40,8 @@ type Summary struct {
 	Own      []string       // the receipts of the request's own prepared branches
 	Payloads []wire.Payload // the payloads added with AddBranch
 
-	// Exposed means that the run may have a branch that this process cannot roll back, because the request has made a
-	// call or sent a prepare. A caller that abandons such a run must tell the cluster, so that the agents roll back
+	// Exposed means that the request has called a service or sent a prepare, so the run may have branches that this
+	// process cannot roll back. A caller that abandons such a run must tell the cluster, so that the agents roll back
 	// those branches without waiting for the timeout.
 	Exposed bool
 
@@ -58,7 +58,7 @@ type effect struct {
 	undelivered error      // why the application did not receive the call's response, or nil
 
 	callback   func() // nil for a call or payload
-	onRollback bool   // the callback comes from AfterRollback
+	onRollback bool   // the callback was registered with AfterRollback
 	goroutine  string // the goroutine that registered the callback
 }
 
@@ -114,9 +114,9 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	// A failed one-phase commit leaves nothing to roll back, but the cluster should still hear about it. The database
-	// may be refusing all branches because it has restarted or failed over, and the caller's message prompts the leader
-	// to check that database.
+	// A failed one-phase commit leaves nothing to roll back, but it also sets Exposed, so that the caller notifies the
+	// cluster. After a restart or failover, a database refuses all branches until the leader has checked it for lost
+	// commits, and the notification prompts that check.
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
@@ -131,8 +131,8 @@ func (es *Effects) addResult(e *effect, result callResult) {
 
 	e.result = result
 
-	// A service that keeps its branch open in a hold returns a ticket, a token for that hold, instead of a receipt.
-	// Such a call has work to commit too, unless the service marked it as read-only.
+	// A service that keeps its branch open in a hold returns a ticket (a token that identifies the hold) instead of a
+	// receipt. Such a call has work to commit too, unless the service marked it as read-only.
 	e.hasWork = len(result.receipts) > 0 || len(result.tickets) > 0 && !result.readOnly
 	es.sum.Receipts = wire.Union(es.sum.Receipts, result.receipts)
 }
@@ -153,8 +153,8 @@ func (es *Effects) RollBack(from int, goroutine string) {
 
 	for _, e := range es.list[from:] {
 		// A callback from another goroutine may belong to this transaction or to unrelated concurrent work. Running it
-		// could announce a change that was undone, and discarding it could leave a committed change unannounced, so the
-		// request must not succeed.
+		// could announce a change that was undone, and discarding it could leave a committed change unannounced.
+		// Neither is safe, so the request must not succeed.
 		if e.callback != nil && !e.rolledBack && e.goroutine != goroutine {
 			es.failures.ForbidSuccess(localtx.Overlap("one was rolled back after another goroutine had called AfterCommit or AfterRollback"))
 		}

@@ -52,7 +52,8 @@ func (r *Request) finish(keep func() error) error {
 func (r *Request) check() error {
 	lost := r.Branches.endWork() // not nil if a branch is unusable, for example after losing its connection
 
-	// Read this before the failures and effects. Once no call is in progress, all calls have recorded their results.
+	// Check for calls in progress first. Otherwise, a call could fail and finish between the checks, and neither the
+	// call nor its failure would be seen.
 	callInProgress := r.Calls.inProgress.Load() > 0
 	unnoticed := r.Effects.unnoticedCall() // not nil if a call returned an error although its work would commit
 
@@ -94,7 +95,7 @@ func (r *Request) checkBranchCount() error {
 }
 
 // mayCommitInOnePhase reports whether the caller allows a one-phase commit, and the run consists of a single branch
-// with no calls or payloads (rule L16). Any call sets Summary.Exposed. Serializable runs never
+// with no calls or payloads (rule L16). Summary.Exposed is true if the request has made a call. Serializable runs never
 // qualify, because only a prepared branch can be checked for serializability across databases.
 func (r *Request) mayCommitInOnePhase() bool {
 	sum := r.Effects.Summary()
@@ -123,8 +124,9 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// An update could be lost if one call read from a database and another branch wrote to it. This was checked after
-	// each call, but only now do we know which databases the request itself wrote to.
+	// If a service read from a database and another branch of the run wrote to it, the database saw two transactions
+	// and could not detect a lost update. The library checks for this after each call. Check again now that the
+	// request's own receipts show where it wrote.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}
@@ -164,7 +166,8 @@ func (r *Request) Close() {
 		b.Release()
 	}
 
-	// A successful request has already handed off its callbacks. Any that remain belong to work that cannot commit.
+	// When a request succeeds, its callbacks are removed from Effects to await the outcome. Any that are still here
+	// belong to work that cannot commit, so treat the outcome as a rollback.
 	if r.config.inService() {
 		rolledBack(r.ID, r.Effects.TakeCallbacks())
 	}

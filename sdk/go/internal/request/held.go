@@ -19,8 +19,8 @@ import (
 func (in *Incoming) enterHold(holder *hold.Holder) error {
 	r := in.request
 
-	// Admit decides whether to use a hold. If the caller asked for one and Admit declines, a second call to this
-	// service will fail. SecondCallAdvice is added to that call's error to explain why there was no hold.
+	// Admit decides whether to use a hold. Without one, a call fails if its run already has a branch in the same
+	// database. SecondCallAdvice is added to the resulting error to explain why a requested hold was not granted.
 	admission, f := holder.Admit(r.config.Run)
 	if f != nil {
 		return r.Failures.Fail(f)
@@ -54,9 +54,10 @@ func (in *Incoming) enterHold(holder *hold.Holder) error {
 
 // keepCall adds the work of a successful request to its hold.
 func (in *Incoming) keepCall() error {
-	// In PostgreSQL, rolling back a local transaction releases its row locks. If an earlier call released locks that
-	// the caller still relies on, a write in this call could cause a lost update. In that case, ordinary writes have
-	// already been rejected, but a write inside a stored function cannot be detected until now.
+	// Guard against a lost update. Suppose that an earlier call ran SELECT FOR UPDATE and then rolled back its local
+	// transaction, which in PostgreSQL releases the row lock. The row may have changed since, so this call must not
+	// write. Writes that are visible in the SQL text have already been rejected. Now ask the database whether one of
+	// the application's stored functions wrote.
 	for _, b := range in.request.Branches.list {
 		if err := b.CheckHiddenWrite(); err != nil {
 			return err
@@ -91,10 +92,11 @@ func (in *Incoming) keepFailedCall() error {
 	}
 
 	// If the failed handler called services that wrote, those writes must not commit, so return none of the services'
-	// tickets. Even the ticket of a read-only call is unsafe, because preparing with it would include all earlier calls
-	// to that service.
+	// tickets. Even the ticket of a read-only call is unsafe, because a ticket also covers all earlier calls to the
+	// same service, which may have written.
 	if r.Effects.callsHaveWritten() {
-		// Without the tickets, those services' reads cannot be checked for serializability either.
+		// Discarding the tickets also leaves those services' reads unchecked, so our response must not confirm that
+		// this request is serializable.
 		r.Calls.unconfirmed.Store(true)
 
 		// Clear the tickets, and roll back the holds that this request began. Each service replies with the databases
@@ -135,8 +137,8 @@ func (in *Incoming) onlyRead() (bool, error) {
 	r := in.request
 	wrote := r.Effects.hasCallbacks()
 
-	// Do not stop at the first branch that wrote. MayHaveWritten also saves its answer in the branch, where it later
-	// determines whether the branch needs a prepare.
+	// Do not stop at the first branch that wrote. Each branch remembers the result of MayHaveWritten, and later uses it
+	// to decide whether it must be prepared.
 	for _, b := range r.Branches.list {
 		mayHaveWritten, err := b.MayHaveWritten()
 		if err != nil {

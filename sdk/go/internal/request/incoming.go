@@ -36,7 +36,7 @@ type Incoming struct {
 	succeeded        bool                                         // the result to record in the span
 }
 
-// Finish ends the request's work, and prepares or holds it for the commit if the status is below 400.
+// Finish ends the request. If the status is below 400, it prepares the branches, or keeps them open in a hold.
 func (in *Incoming) Finish(status int) Answer {
 	in.failure = in.request.Failures.Failure()
 	if in.shouldWork() && in.expectWork(status) {
@@ -57,9 +57,9 @@ func (in *Incoming) shouldWork() bool {
 	return in.route.Incoming == Require || slices.Contains(writingMethods, in.method)
 }
 
-// expectWork checks a request that was expected to write, and reports whether it succeeded without using a wrapped pool
-// or making a call. That can be legitimate, for example after a cache hit. If the process has wrapped nothing at all,
-// however, it is misconfigured, and expectWork prevents the request from succeeding. Call it before respond.
+// expectWork reports whether a request that was expected to write succeeded without using a wrapped pool or making a
+// call. That can be legitimate, for example after a cache hit. If the process has wrapped nothing at all, however, it
+// is misconfigured, and expectWork prevents the request from succeeding. Call it before respond.
 func (in *Incoming) expectWork(status int) (missing bool) {
 	r := in.request
 	if !wire.Succeeded(status) || wire.Moved(status) {
@@ -111,7 +111,7 @@ func (in *Incoming) Withdraw(status int) Answer {
 	return *newAnswer(status, in.withdraw(failure), failure)
 }
 
-// Close cancels the request's context, and rolls back unless Finish has kept the work.
+// Close cancels the request's context, and rolls back any work that Finish has not prepared or left in a hold.
 func (in *Incoming) Close() {
 	in.request.Close()
 

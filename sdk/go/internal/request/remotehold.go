@@ -17,8 +17,8 @@ import (
 // noteNewHold checks whether a call began a new hold in the service that it reached. If so, it saves the call's address
 // and headers for the request that will end the hold.
 //
-// A service lists its own ticket first, so the hold is new if the first ticket names a service for which this request
-// had no ticket yet.
+// The first ticket in a response belongs to the responding service. The hold is new if this request does not yet have a
+// ticket from that service.
 func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets) {
 	if len(returned) == 0 {
 		return
@@ -37,7 +37,7 @@ func (cs *Calls) noteNewHold(ctx context.Context, c Call, returned wire.Tickets)
 
 // prepareRemoteHolds prepares the holds that this request began, and collects their receipts.
 //
-// If one hold fails, that hold and the remaining ones are rolled back.
+// If a hold fails to prepare, that hold and the remaining ones are rolled back.
 func (cs *Calls) prepareRemoteHolds() error {
 	holds := cs.remotes.Take()
 	for i, h := range holds {
@@ -79,8 +79,8 @@ func (cs *Calls) prepareRemote(h *hold.Remote) error {
 	case cs.sender.Serializable && !response.Serializable:
 		failure = wire.RollbackOnly("the service "+h.Name()+" prepared its work without confirming that it is serializable; upgrade its library", nil)
 	default:
-		// The hold is prepared. Also record the databases that it only read, because a later write to one of them could
-		// lose an update.
+		// The hold is prepared. Its read-only branches have ended, so a later write based on their reads could lose an
+		// update. Record their databases, so that such a write can be rejected.
 		cs.sender.Reads.Add(response.Reads)
 		failure = cs.addResult(result, &effect{})
 	}

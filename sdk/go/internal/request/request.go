@@ -45,7 +45,7 @@ type Request struct {
 	unwatch  func() bool // stops the automatic rollback that follows the cancellation of the context
 }
 
-// Start begins a request, which must be closed.
+// Start begins a request. Close the request when its work is done.
 func Start(ctx context.Context, config Config) *Request {
 	r := &Request{ID: config.Run.ID, Run: config.Run.Run, Failures: wire.NewFailures(), config: config}
 	handler, inOrdinaryRequest := ctx.Value(key{}).(*ordinary)
@@ -53,9 +53,9 @@ func Start(ctx context.Context, config Config) *Request {
 	r.deadline.at = time.Now().Add(config.Run.Timeout)
 	ctx, r.cancel = context.WithDeadline(context.WithValue(ctx, key{}, r), r.deadline.at)
 
-	// If a handler that was called outside a transaction begins its own, it has two contexts: its original one and the
-	// run's. Count the run while it lasts, so that pools can reject statements that use the original context by mistake
-	// (see ForPool).
+	// A handler that was called outside a transaction may begin one itself. It then has two contexts, its original one
+	// and the run's, and a statement that used the original by mistake would escape the transaction. Record that the
+	// handler has an active run, so that pools can reject such statements (see ForPool).
 	if inOrdinaryRequest {
 		handler.runs.Add(1)
 		cancel := r.cancel
@@ -68,8 +68,8 @@ func Start(ctx context.Context, config Config) *Request {
 		Failures: r.Failures, Reads: &branch.ProtectedReads{WriteMayFollow: r.writeMayFollow},
 	}
 
-	// If the run uses one database twice, the error normally recommends a hold. That advice is useless if the run
-	// already asks for holds.
+	// Beginning a second branch in the same database fails with an error that normally recommends the hold option. Give
+	// different advice if the run already uses that option.
 	if config.Run.Hold {
 		scope.SecondCallAdvice = wire.AdviceRepeatedOrShared
 	}
@@ -88,11 +88,13 @@ func Start(ctx context.Context, config Config) *Request {
 
 func (c Config) inService() bool { return c.Incoming != nil }
 
-// writeMayFollow reports whether this request's caller could still base a write on what the request has read. If so,
-// the response must list the databases that were read, so that the caller can detect a lost update.
+// writeMayFollow reports whether this request's caller could still base a write on what the request has read. That
+// write would run in a different database transaction and could lose an update. The response must then list the
+// databases that were read, so that the caller's library can reject writes to them.
 //
 // No write can follow if the run has failed, or if this request only ends a hold (Run.End). A serializable run needs no
-// list either, because it cannot commit at all if a branch ends without being prepared.
+// list either, because it commits only if all its branches are prepared, including read-only ones, so its reads stay
+// protected.
 func (r *Request) writeMayFollow() bool {
 	return r.config.inService() && r.config.Run.End == "" && !r.Failures.RunHasFailed() && !r.IsSerializable()
 }

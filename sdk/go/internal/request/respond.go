@@ -43,7 +43,8 @@ func (in *Incoming) respond(status int) (string, error) {
 	r.scope.Turns.AwaitStatements()
 
 	// Some HTTP clients follow redirects without showing the redirect response to the caller's library, which would
-	// then miss our receipts. Such a caller sets NoRedirect in its request header.
+	// then miss our receipts. A caller with such a client sets NoRedirect in its request header, to make the service
+	// fail the run instead of redirecting.
 	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
 		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler responded with a redirect, which the caller's HTTP client could follow without seeing its receipts. Call the "+
 			"final URL, or turn off redirects in that client and add the adapter described in docs/guides/java.md#redirects", nil))
@@ -120,12 +121,14 @@ func (in *Incoming) endFailed(status int) {
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
 
-	// Compute the answer for wasReadOnly before the rollback erases the evidence. This can cost a query, so do it only
-	// for status 500, which is what adapters pass when the framework may still send a successful status.
+	// Record whether the request was read-only, which cannot be determined after the rollback. This can cost a query,
+	// so do it only for status 500. Adapters pass that status if the handler failed but the framework may still report
+	// success (see wasReadOnly).
 	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
 
 	// In a hold, undo the writes but keep the database transaction open, because the caller may act on what this call
-	// read, for example after a 404. If there is no hold, or if that fails, do a normal rollback.
+	// read, for example after a 404. If there is no hold, or if the writes cannot be undone separately, roll back the
+	// whole transaction.
 	if r.Branches.hold == nil || in.keepFailedCall() != nil {
 		r.rollback()
 	}
@@ -149,8 +152,8 @@ func (in *Incoming) failedBeforeWriting() bool {
 	})
 }
 
-// withdraw rolls back the work that respond prepared or held, and returns a header to send in place of respond's. f is
-// the failure of the run, or nil if only this call failed.
+// withdraw rolls back the work that respond prepared or held, and returns a header to replace the one that respond
+// returned. f is the failure of the run, or nil if only this call failed.
 func (in *Incoming) withdraw(f *wire.Failure) string {
 	r := in.request
 
@@ -182,8 +185,8 @@ func (in *Incoming) successResponse() string {
 // failedResponse returns the signed header for a request whose writes were rolled back. f is the failure of the run, or
 // nil if only this call failed.
 func (in *Incoming) failedResponse(f *wire.Failure) string {
-	// The run also fails if a branch was rolled back without reporting which databases it had read (Reads.Failure),
-	// because the caller needs that list to detect lost updates.
+	// To detect lost updates, the caller needs the list of databases that the request read (see sign). If a branch was
+	// rolled back without completing that list, Reads.Failure returns a failure for the run.
 	switch f := cmp.Or(f, in.request.scope.Reads.Failure()); {
 	case f != nil:
 		return in.sign(f.Response())
@@ -202,8 +205,8 @@ func (in *Incoming) sign(response wire.Response) string {
 	response.Reads = r.Calls.ProtectedReads()
 
 	// The remaining fields only improve the caller's error messages and reports. For example, Leaf means that the
-	// service made no calls and used at most one pool. If the branches of two such services collide, the caller knows
-	// that the services share a database.
+	// service made no calls and used at most one pool. If calls to two leaf services open branches in the same
+	// database, the caller can report that those services share it.
 	response.Unavailable = r.Failures.Unavailable()
 	response.Service = in.service
 	response.Leaf = len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()

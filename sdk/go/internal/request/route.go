@@ -41,7 +41,8 @@ type Route struct {
 
 func (route Route) takesPart() bool { return route.Incoming == Accept || route.Incoming == Require }
 
-// apply applies the route's options to a request. It is called by every middleware that the request passes through.
+// apply applies the route's options to a request. If Concordat's middleware is nested, each layer calls apply for the
+// same request.
 func (route Route) apply(r *Request) error {
 	if err := r.Branches.RaiseIsolation(branch.LevelName(route.Isolation)); err != nil {
 		return err
@@ -83,7 +84,7 @@ func (e *routeEntry) whyNot(method, path string) error {
 // host, or with another router's wildcard syntax.
 var neverMatches = regexp.MustCompile(`^[^/]*[^/\s]/|/[:*]`)
 
-// router finds the route of a request.
+// router matches requests to configured routes.
 type router struct {
 	fallback *routeEntry
 	routes   *http.ServeMux // its handlers are *routeEntry values; nil if there are no routes
@@ -118,9 +119,9 @@ func newRouter(config ServiceConfig) (*router, error) {
 	return s, nil
 }
 
-// route finds the options for a request. Routers disagree about unusual paths, which a caller could exploit to run an
-// unlisted route in a transaction, or to bypass a route that requires a transaction. If two interpretations of the path
-// lead to different options, the transaction is therefore refused.
+// route finds the options for a request. The application's router may interpret an unusual path differently than this
+// one does. A caller could exploit that to run an unlisted route in a transaction, or to call a Require route without
+// one. The transaction is therefore refused if two interpretations of the path lead to different options.
 func (s *router) route(method, escapedPath string, inTransaction bool) *routeEntry {
 	// Some routers, such as gin, treat %2F as a slash, and only some resolve "." and "..".
 	decoded, _ := url.PathUnescape(escapedPath)
@@ -136,7 +137,7 @@ func (s *router) route(method, escapedPath string, inTransaction bool) *routeEnt
 	switch {
 	case inTransaction && asSent.Route != asDecoded.Route:
 		return ambiguousPath
-	case asDecoded.Incoming == Require: // an escaped slash must not bypass a route that requires a transaction
+	case asDecoded.Incoming == Require: // escaping a slash must not bypass the requirement for a transaction
 		return asDecoded
 	}
 	return asSent
@@ -154,8 +155,8 @@ func (s *router) match(method, escapedPath string) *routeEntry {
 	}
 
 	// Look up the path both with and without a trailing slash. Given the patterns "/orders" and "/orders/", a request
-	// for "/orders/" selects the second. Given "/orders" and "/", it selects the first: "/" matches too, but does not
-	// spell out the trailing slash.
+	// for "/orders/" selects the second. Given "/orders" and "/", the same request selects "/orders", because "/"
+	// matches only as a catch-all.
 	clean := path.Clean("/" + escapedPath)
 	plain, _, hasPlain := find(clean)
 	slashed, pattern, hasSlashed := find(clean + "/")

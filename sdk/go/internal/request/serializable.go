@@ -3,7 +3,7 @@ package request
 // A serializable run may commit only if all its reads are validated, that is, checked for conflicts with concurrent
 // transactions. Validation happens when a branch is prepared, so even a branch that only read must produce a receipt
 // (L17). Failed calls make this difficult. If a GET returns 404, the service rolls back its branch, so the read is
-// never validated. Yet the caller may act on the answer by sending a POST.
+// never validated. Yet the caller may rely on that read, for example by sending a POST to create the missing row.
 //
 // A service therefore marks a response as serializable only if all the reads that it is based on will be validated. A
 // request that receives an unmarked response can no longer succeed, and does not mark its own response. This rule also
@@ -20,7 +20,7 @@ import (
 // IsSerializable reports whether the caller has asked for a transaction that is serializable across databases.
 func (r *Request) IsSerializable() bool { return r.config.Run.Serializable }
 
-// checkSerializable returns why the route cannot join a serializable run, or nil.
+// checkSerializable returns an error if the route cannot join a serializable run.
 //
 // The route must declare SERIALIZABLE itself, because raising the level automatically could break a handler that is
 // correct at READ COMMITTED. In PostgreSQL, the handler would then read from a snapshot, and could miss the writes of
@@ -37,17 +37,17 @@ func (route Route) checkSerializable(method, path string) error {
 	return nil
 }
 
-// checkConfirmation prevents a serializable run from succeeding if a response is not marked as serializable. kept is
-// the part of the response that the library accepted for the commit. A call without a response is exempt, because the
-// application learned nothing that it could act on.
+// checkConfirmation prevents a serializable run from succeeding if a response is not marked as serializable. kept
+// contains the receipts and tickets (references to held branches) that the library accepted from the response. A call
+// without a response is exempt, because the application learned nothing that it could act on.
 func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kept callResult) {
 	if !cs.sender.Serializable || reply.Status == 0 {
 		return
 	}
 
-	// Compare the work that the service listed with the work that we accepted. They differ if a gateway turned a
-	// success into an error. The service's branches are then left out of the commit, so their reads will not be
-	// validated even if the response is marked as serializable.
+	// Compare the work that the service listed with the work that we accepted. They differ if a gateway replaced a
+	// successful status with an error status. The service's branches are then left out of the commit, so their reads
+	// will not be validated even if the response is marked as serializable.
 	ignoresWork := response.Value != wire.ReceiptList(kept.receipts) || len(response.Tickets) != len(kept.tickets)
 	if response.Serializable && !ignoresWork {
 		return
@@ -76,7 +76,7 @@ func (cs *Calls) forbidSuccessAfter(answer string) {
 // were prepared or held, and false if they were rolled back. Reads that were rolled back cannot be validated, so a
 // request that rolled back qualifies only if it used no database and made no call.
 func (r *Request) confirmsLevel(keepsWork bool) bool {
-	hadWork := r.Branches.hasUsedPool() || r.Effects.Summary().Exposed // Exposed covers calls to other services
+	hadWork := r.Branches.hasUsedPool() || r.Effects.Summary().Exposed // calling another service sets Exposed
 	return r.IsSerializable() && !r.Calls.unconfirmed.Load() && (keepsWork || !hadWork)
 }
 

@@ -100,7 +100,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	transaction := headers[wire.TransactionName]
 
 	// The context already contains a run if an outer adapter joined it, or if code in a run calls the handler directly.
-	// Treating that as an ordinary request would commit its work outside the transaction.
+	// In either case, the handler must stay in that run, or its work would commit outside the transaction.
 	if outer := From(ctx); outer != nil && (len(transaction) == 0 || serves(outer, transaction)) {
 		if outer.config.Test {
 			return s.joinTest(ctx, outer, method, path)
@@ -124,7 +124,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	}
 
 	switch {
-	case run.End == "" && !route.takesPart(): // ending a hold is allowed on any route, since its calls were accepted
+	case run.End == "" && !route.takesPart(): // ending a hold is exempt: its calls already passed this check
 		return ctx, nil, Refusal(route.whyNot(method, path))
 	case err != nil:
 		return ctx, nil, Refusal(err)
@@ -142,12 +142,13 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 	err = in.enterHold(s.holder)
 	if err == nil && run.End == "" { // the usual case: let the handler run
-		_ = route.apply(r) // the request's statements and Finish report the error
+		_ = route.apply(r) // any error is returned later, by the handler's statements and by Finish
 		in.releaseGoroutine = r.ClaimGoroutine()
 		return r.Context(), in, nil
 	}
 
-	// No handler will run, either because this request prepares a hold or because it could not enter its hold.
+	// No handler will run, either because this request prepares a hold or because enterHold failed to begin or resume
+	// one.
 	defer in.Close()
 
 	switch {

@@ -27,7 +27,8 @@ const (
 	ReceiptsName    = "Concordat-Receipts" // sent in responses
 )
 
-// The values of the header's end parameter, which asks a service to prepare its hold or to roll it back.
+// The values of the "end" parameter in Concordat-Transaction, which asks a service to prepare its hold or to roll it
+// back.
 const (
 	Prepare = "prepare"
 	Drop    = "drop"
@@ -91,7 +92,7 @@ type Run struct {
 	// library, so the service must not respond with a redirect. The Go library obeys this flag, but never sets it.
 	NoRedirect bool
 
-	Serializable bool // the caller requested serializability across databases (L17)
+	Serializable bool // the caller requested serializability across databases; see docs/design/serializable.md
 
 	Hold    bool    // the service is asked to hold its branches
 	Tickets Tickets // the tokens that identify the run's existing holds; see ticket.go
@@ -110,7 +111,7 @@ type Signed struct {
 
 // Sign returns the header for one call with the given HTTP method. keys must not be empty.
 func (keys Keys) Sign(method string, run Run) Signed {
-	// The call parameter is a nonce, which gives every request, and therefore every response, a different signature.
+	// The "call" parameter is a nonce, which gives every request, and therefore every response, a different signature.
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
 		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
 	if run.Serializable {
@@ -132,7 +133,8 @@ func (keys Keys) Sign(method string, run Run) Signed {
 // and the body, because gateways rewrite them.
 func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
 
-// Verify verifies and parses a request header. Its errors are returned to the sender, which may be untrusted.
+// Verify verifies and parses a request header. Its error messages are sent to a client that may be untrusted, so they
+// must not reveal secrets.
 func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Signed, error) {
 	if len(keys) == 0 {
 		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
@@ -153,7 +155,8 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 		return Run{}, Signed{}, errors.New("the Concordat-Transaction header is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
 	}
 
-	// Anyone who has seen a header can replay it, so it is valid only for about as long as its run can last.
+	// Anyone who has seen a header can replay it, so accept it only during the run's maximum lifetime, with an
+	// allowance for clock skew.
 	validFrom := run.Expires.Add(-MaxTimeout - clockSkew)
 	validUntil := run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {

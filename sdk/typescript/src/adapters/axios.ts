@@ -31,11 +31,11 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
   checkVersion("axios", (axios as { VERSION?: string }).VERSION); // an instance has no VERSION
   registerClient();
 
-  // axios's ESM and CommonJS types are not assignable to each other.
+  // The parameter is loosely typed and cast here, because axios's ESM and CommonJS types are incompatible.
   const instance = axios as unknown as AxiosInstance;
 
-  // Requests go out through an instance with no interceptors or defaults, which simply invokes the configured adapter
-  // in the application's own copy of axios.
+  // Send requests through a bare instance, so that interceptors and defaults are not applied twice. Deriving it from
+  // `instance` ensures that it uses the application's own copy of axios.
   const bare = instance.create();
   for (const key of Object.keys(bare.defaults)) Reflect.deleteProperty(bare.defaults, key);
 
@@ -87,7 +87,7 @@ function settle({ response, error }: Result): AxiosResponse {
   return response;
 }
 
-/** The same default as axios. */
+/** Matches axios's default limit. */
 const MAX_REDIRECTS = 21;
 
 /** Describes an axios request in the form that `makeCall` needs. hold/call.ts documents the members. */
@@ -137,7 +137,7 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       } catch (thrown) {
         // axios throws for an unwanted status such as 404, but the library needs to see that response, so keep the
         // error for `settle`. Rethrow if there is no response, or if axios failed despite an acceptable status, as when
-        // the body is cut off. The application then sees a failed call, whose writes must not commit.
+        // the body is cut off. In those cases the application sees an error, so the call's writes must not commit.
         const error = thrown as AxiosError | undefined;
         if (
           !error?.response ||

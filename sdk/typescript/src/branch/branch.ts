@@ -7,8 +7,8 @@
 //
 // For example, a handler debits an account in PostgreSQL:
 //
-// 1. On first use, the branch takes a connection, sends BEGIN, and calls the stored routine begin_branch with the run's
-//    id and timeouts. Its state changes from "new" to "running".
+// 1. On first use, the branch takes a connection, sends BEGIN, and calls Concordat's stored routine begin_branch with
+//    the run's id and timeouts. The branch's state changes from "new" to "running".
 // 2. The handler's UPDATE runs on that connection.
 // 3. The handler responds. The branch writes a marker row, which later proves whether it committed, and sends PREPARE
 //    TRANSACTION. It is now "prepared", and its name goes to the caller as a "receipt".
@@ -34,7 +34,7 @@ import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
 import { explain, isFromDatabase, isSecondCall, type Step } from "./sql-error.js";
 
-/** The version of the stored routines that this library requires. */
+/** The version of Concordat's stored routines that this library requires. */
 const SCHEMA_VERSION = 1;
 
 /** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
@@ -79,12 +79,15 @@ export class Branch implements BranchState {
   knownIsolation?: IsolationLevel;
   /** The number of calls on a held branch, each of which has an open savepoint. 0 if the branch is not held. */
   depth: number;
-  /** Whether the branch contains work from earlier calls, which only a retry of the whole run can redo. */
+  /**
+   * Whether the branch contains work from earlier calls, in which case losing the branch means retrying the whole
+   * transaction.
+   */
   hasEarlierCalls = false;
   /** Called once, when the branch releases its connection. */
   onRelease?: () => void;
 
-  // What the application's statements have done. The localtx layer updates these fields.
+  // What the application's statements have done. The code in ../localtx updates these fields.
 
   /** An INSERT, UPDATE or DELETE has succeeded. */
   modifiedRows = false;
@@ -94,9 +97,12 @@ export class Branch implements BranchState {
   writeStatements = 0;
   /** A statement of the current request failed, wrote, or looked like a write. */
   seemsWritten = false;
-  /** The current request set its own lock timeout, and therefore expects lock timeout errors. */
+  /**
+   * The current request set its own lock timeout, so a lock timeout error is left to the application and does not fail
+   * the run.
+   */
   ownLockTimeout = false;
-  /** The session may have state that the application did not mean to leave in the pool. */
+  /** The session may have leftover state, such as a role, that the connection's next user must not inherit. */
   dirtySession = false;
 
   /** An earlier local transaction or call chose the isolation level, which may be weaker than the session's default. */
@@ -122,7 +128,7 @@ export class Branch implements BranchState {
     this.protocol = dialect.protocol(this);
   }
 
-  /** Gives a held branch to its next request. */
+  /** Hands a held branch over to the request that serves the next call. */
   passTo(scope: BranchScope): void {
     this.scope = scope;
     this.seemsWritten = false;
@@ -140,15 +146,18 @@ export class Branch implements BranchState {
     this.defer(this.callSavepoint);
   }
 
-  /** Updates `seemsWritten` with writes made by stored functions, which only the database can detect. */
+  /**
+   * Updates `seemsWritten` with writes made by the application's stored functions, which only the database can detect.
+   */
   async noteHiddenWrites(): Promise<void> {
     if (this.state === "running") this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
   }
 
   /**
-   * Acquires a connection. Waiting for a pool can deadlock just like waiting for a lock, so if the run may already hold
-   * locks (`mayDeadlock`), an exhausted pool causes a conflict after `scope.poolTimeout`. That limit does not apply to
-   * opening a new connection.
+   * Acquires a connection. Waiting for a pool can deadlock just like waiting for a lock, because the transactions that
+   * occupy the pool may be waiting for this run's locks. If the run may already hold locks (`mayDeadlock`), an
+   * exhausted pool therefore causes a conflict after `scope.poolTimeout`. That limit does not apply to opening a new
+   * connection.
    */
   async connect(mayDeadlock: boolean): Promise<void> {
     const { scope, pool } = this;
@@ -189,7 +198,7 @@ export class Branch implements BranchState {
    * If the application ran SET ROLE and later released its connection, it is trusted to have reset the role, as with
    * any pool. `hasChangedState` means that the application changed the session but never released the connection, and
    * now has no chance to clean up. In a held branch, any change rules out reuse, because rolling back a call may have
-   * undone the reset.
+   * undone the application's cleanup.
    */
   noteEndOfWork(hasChangedState: boolean): void {
     if (!this.held) this.dirtySession = hasChangedState;
@@ -226,7 +235,7 @@ export class Branch implements BranchState {
       if (!this.#inStatement || this.scope !== scope) return;
       this.disconnect(this.scope.signal.reason);
 
-      // The server may keep running the statement, and keep holding its locks.
+      // Kill the session too, because the server may otherwise keep running the statement and holding its locks.
       const kill = this.qualifier && this.dialect.kill?.(this.qualifier);
       if (kill) void this.#sendOnOtherConnection(kill).catch(() => {});
     }, 100).unref();
@@ -304,8 +313,9 @@ export class Branch implements BranchState {
     try {
       return await this.#sendAll(all);
     } catch (error) {
-      // If a PostgreSQL database is configured to track settings, begin_branch fails unless their values were saved
-      // first. A pool learns this from its first failure, and resends the batch with that step added.
+      // A PostgreSQL database can list settings that the library must save and restore. If it does, begin_branch fails
+      // unless remember_settings was called first. The library discovers this requirement from the first such failure
+      // on a pool, and resends the batch with that call added.
       const corrected = this.protocol.beginAgain?.(error, all);
       if (!corrected) throw error;
       return this.#sendAll(corrected);
@@ -320,7 +330,10 @@ export class Branch implements BranchState {
     return rows.join(" ");
   }
 
-  /** Like `sql`, for use between application statements. An error leaves the state unknown, so the branch is lost. */
+  /**
+   * Sends library SQL between application statements. Unlike `sql`, this marks the branch as lost on any error, because
+   * the state of its transaction is then unknown.
+   */
   async step(...statements: string[]): Promise<string> {
     if (this.lost) throw this.lost;
     try {
@@ -333,7 +346,7 @@ export class Branch implements BranchState {
 
   /** Translates an error from one of the library's own statements into an error for the application. */
   explain(cause: unknown, step: Step): Error {
-    this.causedFailure = !isSecondCall(cause); // a second-call error already names its participant
+    this.causedFailure = !isSecondCall(cause); // the error for a duplicate branch already names the database
     return explain(cause, step, this.scope, this.hasEarlierCalls);
   }
 
@@ -371,7 +384,7 @@ export class Branch implements BranchState {
       });
     }
 
-    // If an earlier local transaction chose the level, it may be weaker than the default that this one expects.
+    // This local transaction expects the session's default level, but an earlier one may have chosen a weaker level.
     if (wanted === "default" && this.#isolationIsLocal) {
       this.#isolationIsLocal = false;
       level = await this.#defaultIsolation();

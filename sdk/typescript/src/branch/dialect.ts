@@ -3,7 +3,7 @@
 //
 // A Dialect lists what a kind of database can do. A Protocol sends the SQL that begins, prepares and ends one branch,
 // which is the database transaction that contains a request's work. The application's own "local" transactions run as
-// savepoints inside that branch, and SavepointRoutines keeps their settings apart.
+// savepoints inside that branch, and SavepointRoutines keeps one transaction's settings from leaking into another.
 
 import type { IsolationLevel } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
@@ -42,12 +42,15 @@ export interface Dialect {
   readonly selectDefaultIsolation: string;
   /** A query that returns "ON" if REPEATABLE READ prevents lost updates. Absent if that level always does. */
   readonly selectSnapshotIsolation?: string;
-  /** A query whose result changes whenever the session writes a row. It returns no row if a counter is missing. */
+  /**
+   * A query whose result changes whenever the session writes a row. It reads the server's write counters, and returns
+   * no row if any of them is unavailable.
+   */
   readonly selectWriteCounters?: string;
   /** Returns SQL that stops a branch's statement, which would otherwise keep running after its connection closes. */
   kill?(qualifier: string): string;
 
-  /** Advice for the error that occurs when a call in a hold changes the session irreversibly. */
+  /** Advice to include in the error message if a call in a hold makes a session change that the library cannot undo. */
   readonly irreversibleChangeAdvice: string;
 
   protocol(branch: BranchState): Protocol;
@@ -108,8 +111,8 @@ export interface Protocol {
    */
   prepare(): Promise<void>;
   /**
-   * Commits instead of preparing. The commit must be the last statement sent, so that a later error cannot be mistaken
-   * for a failed commit.
+   * Commits instead of preparing. No statement may follow the commit, because an error from that statement could be
+   * mistaken for a failed commit.
    */
   commitOnePhase(): Promise<void>;
   rollBack(): Promise<void>;
@@ -153,7 +156,10 @@ export interface SavepointRoutines {
   restoreSettings(): void;
   /** Temporarily undoes an open transaction's settings. Returns the state for `resumeSettings`, or "" if none. */
   suspendSettings(): Promise<string>;
-  /** Like `suspendSettings`, for use inside a savepoint that will be rolled back. Needs no extra round trip. */
+  /**
+   * Undoes an open transaction's settings inside a savepoint, whose rollback will bring them back. Unlike
+   * `suspendSettings`, it returns no state, and so needs no extra round trip.
+   */
   hideSettings(): void;
   resumeSettings(state: string): void;
   /** Absent in test mode. */
@@ -166,8 +172,8 @@ export interface SharedSavepoints {
   branchHasWritten(): Promise<boolean>;
   /**
    * Returns the statements to run after the reads, in case one changed a setting, for example through a view. After a
-   * single read, they restore the setting. If several reads used the savepoint (`isShared`), a change raises an error,
-   * because the later reads may already have seen it.
+   * single read, the statements restore the setting. If several reads used the savepoint (`isShared`), the statements
+   * instead raise an error if a setting has changed, because the later reads may have run with the wrong value.
    */
   endOfReads(isShared: boolean): string[];
 }

@@ -1,9 +1,9 @@
 // Runs a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, and then XA END and
 // XA PREPARE. Concordat's stored procedures name the branch, and write the marker row that later proves its commit.
 //
-// A read-only branch normally does not need to be prepared, but even a SELECT can write through a stored function. To
-// detect such writes, this file compares the session's "write counters" (the status variables Handler_write,
-// Handler_update and Handler_delete) before and after the work.
+// A read-only branch normally does not need to be prepared, but even a SELECT can write through one of the
+// application's stored functions. To detect such writes, this file compares the session's "write counters" (the status
+// variables Handler_write, Handler_update and Handler_delete) before and after the work.
 
 import { participantOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
@@ -37,8 +37,8 @@ export const MYSQL: Dialect = {
   beginCommits: true,
   setsNextTransaction: true,
 
-  // Every query sets its own row limit, which overrides the session's sql_select_limit. SHOW VARIABLES is avoided in
-  // MySQL, where it may fill a temporary table and so change the write counters.
+  // Every query sets its own row limit, so that the session's sql_select_limit cannot suppress the result. In MySQL,
+  // SHOW VARIABLES is avoided because it may write to a temporary table, which would change the write counters.
   selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1",
   selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1",
   selectSnapshotIsolation:
@@ -48,7 +48,8 @@ export const MYSQL: Dialect = {
     "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */" +
     " /*!80000 performance_schema.session_status */" +
     " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1",
-  // A branch's session holds a named lock that matches its qualifier, so IS_USED_LOCK returns the id to kill.
+  // Each branch's session holds a lock named after the branch's qualifier (the last part of its XA id), so IS_USED_LOCK
+  // returns the id of the session to kill.
   kill: (qualifier) => `KILL IS_USED_LOCK('${qualifier}')`,
 
   irreversibleChangeAdvice:
@@ -61,7 +62,7 @@ export const MYSQL: Dialect = {
  * `branch.step` send statements, but an error in `step` also makes the branch unusable.
  */
 class MysqlProtocol implements Protocol {
-  /** The write counters before the branch's first statement. They reveal a SELECT that writes through a function. */
+  /** The write counters before the branch's first statement. A later change means that the branch has written. */
   #counters?: string;
   /** The write counters before the first statement of each call on a held branch. */
   readonly #callCounters = new WeakMap<BranchScope, string>();
@@ -106,7 +107,10 @@ class MysqlProtocol implements Protocol {
     if (branch.held) branch.setCallSavepoint();
   }
 
-  /** Takes a baseline of the write counters before a request's first read, unless it has obviously written already. */
+  /**
+   * Takes a baseline of the write counters before a request's first read, unless the request already counts as having
+   * written.
+   */
   async beforeRead(): Promise<void> {
     const { branch } = this;
     if (branch.seemsWritten || this.#callCounters.has(branch.scope)) return;
@@ -116,7 +120,10 @@ class MysqlProtocol implements Protocol {
     this.#counters ??= counters;
   }
 
-  /** Resets the session's user variables, such as a tenant set by a trigger, before the next call in a hold. */
+  /**
+   * Resets the session's user variables, such as a tenant id set by a trigger, so that the next call in the hold does
+   * not inherit them.
+   */
   async endCall(): Promise<void> {
     await this.branch.step(this.#call("end_call()"));
   }

@@ -41,13 +41,13 @@ export const POSTGRES: Dialect = {
   protocol: (branch) => new PostgresProtocol(branch),
 };
 
-/** What a pool's branches have learned about its database, which saves later branches a round trip. */
+/** Facts about a pool's database, cached to save later branches a round trip. */
 interface PoolCache {
   /** The database's participant name, or "" until it has been queried. */
   participant: string;
   /**
-   * Whether an administrator has listed settings that stored functions may change, such as a tenant id. Every branch
-   * must then monitor them. Assumed false until begin_branch says otherwise.
+   * Whether an administrator has listed settings, such as a tenant id, that the application's stored functions may
+   * change. Every branch must then track those settings. False until an error from begin_branch reveals the list.
    */
   listsSettings: boolean;
   /**
@@ -68,7 +68,10 @@ function cacheOf(pool: object): PoolCache {
   return cache;
 }
 
-/** Returns the key of a run's advisory lock. This must match the stored routine lock_key. */
+/**
+ * Returns the key of the advisory lock that begin_branch takes for a run. Concordat's stored routine lock_key must
+ * compute the same value.
+ */
 function lockKey(run: string): string {
   return createHash("sha256").update(run).digest().readBigInt64BE().toString();
 }
@@ -76,8 +79,9 @@ function lockKey(run: string): string {
 /**
  * The state of the application's session-level advisory locks in a branch.
  *
- * Such a lock must last until the global commit, even if the application unlocks it earlier. The routine keep_locks
- * therefore acquires each lock a second time, and transfer_locks hands the locks to the prepared transaction.
+ * Such a lock must last until the global commit, even if the application unlocks it earlier. Concordat's stored routine
+ * keep_locks therefore acquires each lock a second time, so that it survives the unlock, and transfer_locks hands the
+ * locks to the prepared transaction.
  *
  * - `unused`: no statement has acquired or released a lock, so these slow routines are skipped. A branch starts in this
  *   state, and never returns to it.
@@ -91,7 +95,10 @@ class PostgresProtocol implements Protocol {
   readonly #cache: PoolCache;
 
   #sessionLocks: SessionLocks = "unused";
-  /** The last result of keep_locks, to pass to the next lock routine. Empty while `#sessionLocks` is "unused". */
+  /**
+   * The last result of keep_locks, to pass to the next keep_locks or transfer_locks call. Empty while `#sessionLocks`
+   * is "unused".
+   */
   #keptLocks = "";
 
   constructor(private readonly branch: BranchState) {
@@ -123,9 +130,10 @@ class PostgresProtocol implements Protocol {
   }
 
   /**
-   * If the database lists settings to track, begin_branch fails unless remember_settings was called first. This returns
-   * the same batch with that call added. Resending is safe, because the server skipped the rest of the batch, and no
-   * application statement has been sent yet.
+   * Returns a corrected batch to send after begin_branch fails, or undefined if resending would not help. If an
+   * administrator has listed settings to track, begin_branch requires an earlier call to remember_settings, so the new
+   * batch adds that call. Resending is safe, because the server skipped the rest of the batch, and no application
+   * statement has been sent yet.
    */
   beginAgain(error: unknown, statements: string[]): string[] | undefined {
     const beginIndex = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
@@ -179,7 +187,7 @@ class PostgresProtocol implements Protocol {
 
   /**
    * Builds a receipt from the connection's previous one, without a round trip. Returns undefined if the database must
-   * be asked instead. This is safe because mark_branch rejects a receipt that is out of date.
+   * be asked instead. Deriving a receipt is safe, because mark_branch rejects it if it is out of date.
    */
   #deriveReceipt(): string | undefined {
     const { scope, connection, modifiedRows } = this.branch;
@@ -196,7 +204,8 @@ class PostgresProtocol implements Protocol {
 
   /** Asks the database for a receipt. Returns "" if the branch only read and need not be prepared. */
   #queryReceipt(mustPrepare: boolean): Promise<string> {
-    // Reading pg_locks is slow, so the routine does it only if a statement may have acquired an advisory lock.
+    // name_branch looks for advisory locks in pg_locks. That is slow, so ask for it only if a statement may have
+    // acquired one.
     const mayLock = this.branch.writeStatements > 0 || this.#usesSessionLocks;
     return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
   }
@@ -255,9 +264,10 @@ class PostgresProtocol implements Protocol {
     const unlock = this.#usesSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
     await branch.sql("ROLLBACK", ...unlock);
 
-    // A branch that failed validation is already prepared, and blocks other serializable branches. It cannot commit,
-    // because its receipt was never sent, so roll it back without waiting for the agent. An error here means that the
-    // prepare itself failed.
+    // A serializable branch checks its reads after PREPARE TRANSACTION (see `#validationStatements`). If that check
+    // failed, the branch is still prepared, and blocks other serializable branches. It cannot commit, because its
+    // receipt was never sent, so roll it back without waiting for the agent. Ignore errors, because there is nothing to
+    // roll back if the prepare itself failed.
     const mayHaveFailedValidation = branch.scope.serializable && branch.mayBePrepared;
     if (mayHaveFailedValidation) await this.settle("ROLLBACK").catch(() => {});
   }

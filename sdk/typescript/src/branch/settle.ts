@@ -24,8 +24,9 @@ export async function close(branch: Branch): Promise<void> {
       branch.disconnect(cause);
     }
 
-    // The caller may base a later write on what a failed request read, for example after a 404. Those reads must
-    // therefore be checked for lost updates too (see reads.ts).
+    // Even a failed request can reveal data: after a 404, for example, the caller may create the missing row. That
+    // write would run in a new database transaction and could overwrite a concurrent update, so record the read to let
+    // the library detect this case (see reads.ts).
     if (branch.mayHaveRead) await noteProtectedReads(branch);
     if (branch.causedFailure) await noteFailedParticipant(branch);
   }
@@ -43,7 +44,7 @@ export async function cleanUp(branch: Branch): Promise<void> {
   }
 }
 
-/** Records this database's name as the source of the failure, for the report to the cluster. */
+/** Records that this database caused the failure, so that the caller can name it when reporting the rollback. */
 async function noteFailedParticipant(branch: Branch): Promise<void> {
   const name = branch.pool.participant ?? (await branch.protocol.participant?.().catch(() => ""));
   if (name && isParticipant(name)) branch.scope.failures.participant ??= name;
@@ -64,12 +65,12 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
   }
 }
 
-/** Returns the milliseconds left until the database may forget the outcome, one minute after the run's timeout. */
+/** Returns how many more milliseconds the marker row must be kept: until one minute after the run's timeout. */
 export const watchLeft = (branch: Branch) => timeLeft(branch.scope) + 60_000;
 
 /**
  * Polls until a service's prepared branch is settled. Returns the outcome, or undefined if it cannot be determined. The
- * request has ended by now, so there is no need to take its connection lock.
+ * request has ended, so no other code is using the branch and no locking is needed.
  */
 export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback" | undefined> {
   const markerIsKept = () => watchLeft(branch) > 0;
@@ -86,7 +87,8 @@ export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback
     // "absent" proves a rollback only until the marker's retention period ends. After that, the branch may have
     // committed and had its marker deleted.
     if (outcome === "absent" && markerIsKept()) return "rollback";
-    // The period may end on the database's clock first, because that clock keeps running if this machine is suspended.
+    // "expired" means that the retention period has ended according to the database. The local timer can lag behind,
+    // for example if this machine was suspended.
     if (outcome === "expired") break;
   }
   return undefined;

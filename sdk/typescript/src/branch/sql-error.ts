@@ -1,7 +1,8 @@
 // Classifies database errors as the pg and mysql2 drivers report them. All error codes belong in this file.
 //
 // The main distinction is between conflicts, such as deadlocks, after which the whole transaction can be retried, and
-// errors that a retry would not fix. SQLSTATEs that start with YC are raised by Concordat's own stored routines.
+// errors that a retry would not fix. SQLSTATEs that start with YC are raised by the stored routines that Concordat
+// installs in each database.
 
 import { messageOf } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
@@ -41,7 +42,7 @@ export function conflictOf(error: unknown): ConflictKind | undefined {
   return CONFLICTS[errno ?? state];
 }
 
-/** Reports whether the session may be gone: the error is the driver's own, or the database has ended the session. */
+/** Reports whether the session may be gone: either the driver raised the error, or the database ended the session. */
 function endsSession(error: unknown): boolean {
   const { state, errno } = codes(error);
 
@@ -49,15 +50,17 @@ function endsSession(error: unknown): boolean {
   return !state || /^(08|57P|25P03)/.test(state) || errno === 1927 || errno === 4031;
 }
 
-/** Like `endsSession`, but includes "query interrupted", which MariaDB and MySQL may report for a killed connection. */
+/**
+ * Like `endsSession`, but also matches "query interrupted", which MariaDB and MySQL may report for a killed connection.
+ */
 export function isDisconnection(error: unknown): boolean {
   return endsSession(error) || codes(error).errno === 1317;
 }
 
 /**
- * Reports whether this error can occur even though the transaction committed. For example, if a cancel request arrives
- * during the commit, PostgreSQL can finish committing and then report the cancellation while it logs the statement's
- * duration.
+ * Reports whether the transaction may have committed despite this error. For example, if a cancel request arrives
+ * during the commit, PostgreSQL can finish committing and notice the request only afterwards, while logging the
+ * statement's duration. The client then receives an error for a commit that succeeded.
  */
 export function canFollowCommit(error: unknown): boolean {
   // The SQLSTATE classes are insufficient resources, operator intervention, system error and internal error.
@@ -84,23 +87,27 @@ export function isRefusedLock(error: unknown): boolean {
   return codes(error).state === "YC004";
 }
 
-/** Reports whether begin_branch failed because the settings that the database tracks had not been saved. */
+/**
+ * Reports whether the branch must be restarted with tracking of settings enabled. An administrator can list, in the
+ * concordat.setting table, the settings that the application's stored functions change. Concordat's begin_branch
+ * routine then raises this error unless the library has first saved their values.
+ */
 export function isListingSettings(error: unknown): boolean {
   return codes(error).state === "YC006";
 }
 
-/** Reports whether the database has refused a statement because it would have committed the branch. */
+/** Reports whether the database refused a statement because it would have committed the branch. */
 export function isRefusedCommit(error: unknown): boolean {
   const { state, errno } = codes(error);
   return state === "YC003" || errno === 1399;
 }
 
-/** Reports whether the database has refused a write in a read-only transaction. */
+/** Reports whether the database refused a write in a read-only transaction. */
 export function isRefusedWrite(error: unknown): boolean {
   return codes(error).state === "25006";
 }
 
-/** Reports whether a prepared branch no longer exists when the library settles it. */
+/** Reports whether a prepared branch was not found, which happens if the agent settles it before the library does. */
 export function isSettledByAgent(error: unknown): boolean {
   const { state, errno } = codes(error);
   return state === "42704" || errno === 1397;
@@ -138,7 +145,7 @@ export type Step = "use" | "prepare" | "commit";
  * Translates an error from one of the library's own statements into an error for the application, and records a failure
  * of the run where appropriate.
  *
- * @param hasEarlierCalls whether the branch contains work from earlier calls, which only a retry of the run can redo
+ * @param hasEarlierCalls whether the branch holds work from earlier calls; if that is lost, the run must be retried
  */
 export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarlierCalls: boolean): Error {
   const { failures, signal } = scope;
@@ -150,7 +157,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "other" : conflictOf(cause);
   if (conflict) return failures.failConflict(conflict, cause);
 
-  // Next, the errors from Concordat's routines. YC002 means that the database cannot take part right now.
+  // Next, the errors from Concordat's routines. YC002 means that the database cannot accept branches at the moment.
   failures.unavailable ||= state === "YC002";
   if (isSecondCall(cause)) {
     const participant = /participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "";

@@ -18,7 +18,7 @@ export function testDialect(real: Dialect): Dialect {
   };
 }
 
-/** Runs a branch as an ordinary transaction, or as a savepoint in the test's transaction. Needs no stored routines. */
+/** Runs a branch as an ordinary transaction, or as a savepoint in the test's transaction. */
 class TestProtocol implements Protocol {
   readonly savepoints?: PlainSavepoints;
   /** Whether the branch is a savepoint inside a transaction that the test has opened. */
@@ -68,11 +68,12 @@ class TestProtocol implements Protocol {
 }
 
 /**
- * Keeps one local transaction's SET LOCAL from leaking into the next, using plain SQL in place of the stored routines.
- * Unlike the routines, this class cannot detect settings changed by stored functions. dialect.ts documents the methods.
+ * Keeps one local transaction's SET LOCAL from leaking into the next. In production, Concordat's stored routines do
+ * this. This class uses plain SQL instead, so it cannot detect settings changed inside the application's stored
+ * functions. The methods are documented in dialect.ts.
  */
 class PlainSavepoints implements SavepointRoutines {
-  /** For each setting, a statement that restores the value that it has outside local transactions. */
+  /** For each setting, a statement that restores its value from before the first SET LOCAL. */
   readonly #originals = new Map<string, string>();
 
   constructor(
@@ -81,10 +82,10 @@ class PlainSavepoints implements SavepointRoutines {
   ) {}
 
   /**
-   * Reports whether the current local transaction has written. In PostgreSQL, a transaction and each of its open
-   * savepoints acquire a transaction id lock at their first write. One lock belongs to the top-level transaction. If
-   * the branch is a savepoint in the test's transaction, a second belongs to that savepoint. Any further lock belongs
-   * to the local transaction.
+   * Reports whether the current local transaction has written, by counting locks. In PostgreSQL, a transaction and each
+   * of its open savepoints acquire a transaction id lock at their first write. One lock belongs to the top-level
+   * transaction. If the branch is a savepoint in the test's transaction, a second belongs to that savepoint. Any
+   * further lock belongs to the local transaction.
    */
   async hasWritten(): Promise<boolean> {
     const locks = await this.branch.step(

@@ -58,8 +58,8 @@ class ClusterDecision implements Decision {
 
   /**
    * Checks that an id chosen by the application as an idempotency key is unused. If another transaction has the id,
-   * this waits for that transaction's outcome and then throws. `Client.submit` needs no such check, because the cluster
-   * recognizes repeated payloads.
+   * this waits for that transaction's outcome and then throws. `Client.submit` needs no such check, because it sends
+   * all its work in one request, which the cluster deduplicates.
    */
   async checkChosenId(): Promise<void> {
     const { id, plan, signal } = this;
@@ -94,7 +94,8 @@ class ClusterDecision implements Decision {
     await request.rollBack();
 
     // A Release is needed if the run may have left prepared branches (`exposed`). A failed one-phase commit leaves
-    // none, but its Release warns the leader that the database may be refusing new branches, as after a failover (F3).
+    // none, but a Release is sent anyway to warn the leader that the database may be refusing new branches, as it does
+    // after a failover (rule F3 in docs/design/failover.md).
     if (request.exposed || request.onePhase) await this.#release(request);
   }
 
@@ -126,7 +127,7 @@ class ClusterDecision implements Decision {
       own_receipts: request.ownReceipts,
       branches: request.effects.payloads,
       // If a response was lost, a service may still be holding a branch open. This flag tells the agents to terminate
-      // it.
+      // any such branch.
       held: plan.hold || undefined,
       report: plan.onlyPayloads ? undefined : report,
     };
@@ -145,14 +146,14 @@ class ClusterDecision implements Decision {
   /** Sends the Submit, and applies the decision to the caller's own branches. Returns only if the run committed. */
   async #submit(request: Request, body: Submission): Promise<Answer> {
     const { cluster, id } = this;
-    // If the Submit has to be resent, release the connections, which the rest of the application may need.
+    // Resending the Submit can take a while, so first free the run's connections for the rest of the application.
     const tries: Tries = { onRepeat: () => void request.close() };
 
     const answer = await submit(cluster, this.status, this.signal, body, tries);
     if (answer instanceof TryError) return this.#recover(request, body, answer, tries);
     if (answer.outcome === "COMMIT") return this.#complete(request, body, answer);
 
-    // Only an explicit ABORT allows a rollback. Any other answer may hide a commit.
+    // Only an explicit ABORT allows a rollback. With any other answer, the run may have committed.
     if (answer.outcome !== "ABORT") {
       return this.#recover(request, body, new TryError("the response has no outcome"), {
         sent: true,
@@ -186,13 +187,13 @@ class ClusterDecision implements Decision {
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);
-    else request.effects.callbacks = []; // discard them, because a duplicate of the Submit could still commit
+    else request.effects.callbacks = []; // run no callbacks: a duplicate of the Submit could still commit
 
     if (failure.action !== "RETRY") throw error;
 
-    // The cluster says that a new run may succeed, so discard the cached status before retrying. This run may have been
-    // refused because a concurrent invocation committed the same id. Check for that now, so that the application finds
-    // out even if no retries remain.
+    // The cluster rejected this run but allows a retry. Discard the cached status, so that the next run fetches a fresh
+    // one. One possible cause of the rejection is that a concurrent transaction committed with the same id. Check for
+    // that now, so that the application finds out even if no retries remain.
     this.cluster.forget(this.status);
     await request.close();
     await this.checkChosenId();
@@ -200,7 +201,8 @@ class ClusterDecision implements Decision {
   }
 
   /**
-   * Commits the caller's own branches after a COMMIT decision. `answer` is absent if a Release revealed the decision.
+   * Commits the caller's own branches after a COMMIT decision. `answer` is the response to the Submit. It is absent if
+   * the Submit failed and the caller learned of the commit from the response to its Release.
    */
   async #complete(request: Request, body: Submission, answer?: Answer): Promise<Answer> {
     const unsettled = await request.commit().then(
@@ -209,9 +211,9 @@ class ClusterDecision implements Decision {
     );
     if (answer && unsettled.length === 0) return answer;
 
-    // The application's next read should see the commit. Sending the Submit again has no further effect, but waits
-    // until the agents have committed every branch in `receipts`. If the caller failed to commit its own branches, they
-    // move to that list.
+    // Wait for the commit to be applied, so that the application's next read sees it. To do so, repeat the Submit: it
+    // is idempotent, and the cluster responds once the agents have committed every branch in `receipts`. If the caller
+    // failed to commit its own branches, add them to that list.
     const again =
       unsettled.length > 0 ? { ...body, receipts: [...body.receipts, ...unsettled], own_receipts: [] } : body;
     const second = await within(TRY_TIMEOUT, this.signal, (signal) =>

@@ -16,8 +16,8 @@ import { type Failure, failureOf, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
 /**
- * A proxy that resends a call makes the run use the same database twice, which fails with `second-call`. A new run may
- * succeed, so the transaction is retried up to this many times.
+ * The maximum number of retries caused by duplicate calls. If a proxy delivers a call twice, the service tries to open
+ * a second branch in the same database, and the run fails with a `second-call` error. A new run may succeed.
  */
 const MAX_REPEATED_CALLS = 3;
 /** The run timeout in test mode, in milliseconds. It is long because a test may be paused in a debugger. */
@@ -27,7 +27,9 @@ const TEST_TIMEOUT = 3_600_000;
 export interface Shared {
   coordinator: Coordinator;
   lockTimeouts: LockTimeouts;
-  /** The names of the transactions for which the subtransaction warning has been logged. */
+  /**
+   * The names of the transactions that have already triggered the warning about too many PostgreSQL subtransactions.
+   */
   warned: Set<string>;
   signingKey?: string;
 }
@@ -104,7 +106,7 @@ export class Run<T> {
       throw reported;
     });
 
-    // Phase two: the cluster decides, unless the run has ended in one phase.
+    // Phase two: the cluster decides, unless the run used one-phase commit.
     const result = await this.#commit(decision, request, report).catch(async (error: unknown) => {
       if (this.#meansRollback(error)) await request.effects.runCallbacks("rollback");
       throw error;
@@ -113,7 +115,10 @@ export class Run<T> {
     return { ...result, value };
   }
 
-  /** Reports whether an error in phase two proves a rollback. In test mode it never does, as commits are not atomic. */
+  /**
+   * Reports whether an error in phase two proves a rollback. In test mode, commits are not atomic, so some databases
+   * may have committed despite the error.
+   */
   #meansRollback(error: unknown): boolean {
     if (this.client.coordinator.role === "test") return false;
     if (error instanceof ConcordatError) return error.kind !== "unknown-outcome";
@@ -174,7 +179,10 @@ export class Run<T> {
     process.emitWarning(`${warning}. This is logged once for each name`, "ConcordatWarning");
   }
 
-  /** Returns the error to throw for a failed run. A recorded failure wins, since the function may have swallowed it. */
+  /**
+   * Returns the error to throw for a failed run. A failure that the library recorded, such as a deadlock, takes
+   * precedence over `error`, because the function may have caught it and thrown something else.
+   */
   #explain({ failures, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
     const failure = failures.overriding(error);
     if (!failure) return error;

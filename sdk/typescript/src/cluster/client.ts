@@ -3,7 +3,7 @@
 //
 // The main requests are Submit, which asks the cluster to commit a transaction, Release, which rolls one back, and Get,
 // which looks up an outcome. To choose a node, the client asks every node for its Status, which names the current
-// leader. It caches the best response until that response is too old or a request to the node fails.
+// leader. It prefers the leader, and caches the chosen node's Status until it expires or a request to that node fails.
 
 import { race, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -40,7 +40,8 @@ export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 *
 export class Cluster {
   /**
    * The Submits that got no response and are being resent. While there are any, new transactions wait, because the
-   * cluster is probably down and they would acquire locks without being able to commit (L8).
+   * cluster is probably down and they would acquire locks without being able to commit. See rule L8 in
+   * docs/design/libraries/cluster.md.
    */
   readonly unanswered = new Set<Promise<unknown>>();
   #status?: Status;
@@ -69,7 +70,8 @@ export class Cluster {
     const failed = this.#failedNode;
     let best: Status | undefined;
 
-    // Status 400 makes this placeholder count as `permanent`, so that the first real error replaces it.
+    // This is a placeholder. HTTP status 400 makes it `permanent`, and the code below replaces a permanent error with
+    // the next error that it receives.
     let error = new TryError("no node responded", 400);
     return new Promise((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {

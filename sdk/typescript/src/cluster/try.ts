@@ -44,7 +44,10 @@ export class TryError extends Error {
     return this.details.reason === "MAY_HAVE_COMMITTED";
   }
 
-  /** Whether a failed Status request indicates a configuration problem, which waiting will not fix. */
+  /**
+   * Whether this error indicates a configuration problem, which waiting will not fix. Applies to Status requests, which
+   * ask a node who the leader is.
+   */
   get permanent(): boolean {
     const refused = this.status < 500 && this.action !== "RESEND";
     return refused || /CERT|^ERR_SSL_|^UNABLE_TO_/.test(this.details.code ?? "");
@@ -76,7 +79,7 @@ export class Transport {
       );
     }
     for (const node of options.nodes) {
-      // The query string may contain a secret, and the URL appears in error messages.
+      // Reject query strings, because they may contain secrets and the URL appears in error messages.
       if (node.includes("?")) {
         throw new TypeError(`remove the query string from the URL of the node ${node.split("?")[0]}`);
       }
@@ -89,8 +92,8 @@ export class Transport {
     tls.createSecureContext(tlsOptions(options)); // fail early if the credentials are invalid
     this.nodes = options.nodes.map((node) => node.replace(/\/+$/, ""));
     this.#token = options.token;
-    // Hand a socket to its request only once it is connected and verified. A request that never received a socket has
-    // then definitely not been sent.
+    // To make `sent` reliable, give a request its socket only after the connection and any TLS handshake have
+    // succeeded. If a request fails before it has a socket, it was definitely not sent.
     const agent = (Agent: typeof http.Agent, event: string, dial: (to: net.TcpNetConnectOpts) => net.Socket) =>
       Object.assign(new Agent({ keepAlive: true, timeout: 60_000 }), {
         createConnection(
@@ -135,7 +138,8 @@ export class Transport {
       // The node gets slightly less time, so that its own timeout error can still reach us.
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
       ...(body && { "content-type": "application/json" }),
-      // Status requests have no `cluster`. They are not traced, because each one serves many transactions.
+      // `cluster` is undefined for Status requests. They get no trace headers either, because many transactions share
+      // one Status response.
       ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }),
       ...(this.#token && { authorization: `Bearer ${this.#token}` }),
     };

@@ -1,9 +1,9 @@
 // Delivers one HTTP request within a run: signs it, resends it until a replica accepts it, and checks the response.
 //
-// A service may be keeping the run's database transaction open from an earlier call (a hold). Only one replica has that
-// connection, and the request identifies that replica with a "ticket" from the earlier response. If the load balancer
-// picks a different replica, the response has status 421. A replica that is overloaded or stopping responds with
-// 429. No handler has run in either case, so it is safe to resend the request.
+// A service may be keeping the run's database transaction open from an earlier call (a hold). Only one replica has the
+// transaction's connection. The request identifies that replica with a "ticket" from the earlier response. If the load
+// balancer picks a different replica, the response has status 421. A replica that is overloaded or stopping responds
+// with 429. No handler has run in either case, so it is safe to resend the request.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
@@ -110,15 +110,15 @@ export class Exchange<T> {
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
       }
 
-      // If the connection seems tied to the wrong replica, switch to a new one. `Connection: close` takes effect only
-      // after the response, so send it one request early.
+      // If the connection seems tied to a wrong or busy replica, switch to a new connection. `Connection: close` takes
+      // effect only after the response, so send it one request early.
       newConnection ||= Math.max(busy, streak.length) >= STUCK - 1;
     }
   }
 
   /**
    * Fails the run with a conflict, and returns the error to throw. A request that only rolls back a hold ("drop") does
-   * not fail the run here, because RemoteHold.drop decides whether the missing response matters.
+   * not fail the run here, because some rollbacks are best effort. RemoteHold.drop decides whether the run must fail.
    */
   #giveUp(kind: "other" | "lost-hold", reason: string): Error {
     const cause = new Error(`${reason} (${this.describe()})`);
@@ -179,8 +179,8 @@ export class Exchange<T> {
     sender.madeCall = true;
     const sent = withoutContext(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
     const response = await race(sent, target.signal).catch((error: unknown) => {
-      // `unavailable` marks the failure as an outage in the report to the cluster. A deliberate cancellation is not an
-      // outage, and `#sendUntilConnected` handles connection errors.
+      // If the run fails, `unavailable` makes the library report an outage rather than an application error. A
+      // deliberate cancellation is not an outage, and `#sendUntilConnected` handles connection errors.
       const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
       sender.failures.unavailable ||= !wasCancelled && !isConnectError(error);
       throw error;
@@ -193,8 +193,8 @@ export class Exchange<T> {
   }
 
   /**
-   * Records and throws any failure that a response reports. A conflict is only recorded, so that the application still
-   * receives the response.
+   * Records and throws any failure that a response reports. A conflict is recorded but not thrown, so that the
+   * application still receives the response.
    */
   async checkFailure({ response, receipts }: Answer<T>, secondCallAdvice?: string): Promise<void> {
     const { sender } = this;
@@ -216,9 +216,10 @@ export class Exchange<T> {
     const body = await readAndDiscard(response);
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
-      // The run already has a branch in the database that `detail` names. Prefer the advice derived from this request's
-      // earlier calls. Failing that, use the service's explanation if the service may know more about the cause. That
-      // is the case if holds are in use, or if the service made calls or used several pools (it is not a `leaf`).
+      // A "second call" tried to open another branch in a database (`detail`) that the run already uses. To explain the
+      // error, prefer `secondCallAdvice`, which is based on the sender's earlier calls. Failing that, use the service's
+      // explanation, but only if the service may know more than the sender: either holds are in use, or the service may
+      // have made calls or used several pools (it is not a `leaf`).
       const serviceKnowsMore = sender.tickets || !receipts?.leaf;
       throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }
@@ -247,8 +248,8 @@ function isConnectError(error: unknown): boolean {
 }
 
 /**
- * Detects a response that refuses the transaction. Refusals are unsigned, because the service may not have our key.
- * Since they cannot be verified, every parameter except the reason is ignored.
+ * Detects a response that refuses the transaction. Refusals are unsigned, because the service may not have our signing
+ * key. Since the header cannot be verified, only its reason is used.
  */
 function refusalIn(response: CallResponse<unknown>): { reason?: string } | undefined {
   const header = response.status === 403 ? parseReceipts(response.header(RECEIPTS_HEADER) ?? "") : undefined;

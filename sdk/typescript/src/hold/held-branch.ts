@@ -37,7 +37,10 @@ export class HeldBranch {
     this.local = new LocalBranch(this.#statements, turns);
   }
 
-  /** Hands the branch to the next request. `scope` has that request's options and deadline, and `turns` its mutex. */
+  /**
+   * Hands the branch to the next request. `scope` provides that request's options and deadline, and `turns` serializes
+   * its statements.
+   */
   passTo(scope: BranchScope, turns: Turns): LocalBranch {
     this.branch.passTo(scope);
     this.local = new LocalBranch(this.#statements, turns);
@@ -71,8 +74,9 @@ export class HeldBranch {
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
-    // When a SELECT fails, localtx/shared-reads.ts asks whether the branch has ever written, and blames any unexplained
-    // write on the preceding SELECTs. Record this call's writes, so that they are not blamed on a later call's SELECTs.
+    // Consecutive SELECTs share a savepoint, so rolling back a failed one could undo a hidden write by an earlier one.
+    // localtx/shared-reads.ts therefore fails the run if the database then reports a write that the library did not
+    // know about. Record this call's writes, so that they do not trigger that check in a later call.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
     // Released locks matter only up to READ COMMITTED. At stricter levels, PostgreSQL itself prevents the lost update.
@@ -89,13 +93,16 @@ export class HeldBranch {
     );
   }
 
-  /** Undoes the writes and settings of the latest call, and keeps the snapshot. If that fails, the branch is lost. */
+  /**
+   * Undoes the writes and settings of the latest call, but keeps the transaction and its snapshot. If the rollback
+   * fails, the connection is closed.
+   */
   async rollBackCall(): Promise<void> {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
 
-    // The database reports that the branch has written even after the write is rolled back. As in `endCall`, make sure
-    // that a later call is not blamed for that write.
+    // The database reports that the branch has written even after the write is rolled back. Record the possible write,
+    // as `endCall` does, so that it is not attributed to a later call's SELECTs.
     this.#statements.noteMayHaveWritten();
 
     try {
@@ -108,8 +115,8 @@ export class HeldBranch {
   }
 
   /**
-   * Undoes the latest call as if it had never arrived, for example because its response was lost. The first call's
-   * savepoint stays, because a held branch always has at least one.
+   * Rolls back the latest call and also removes its savepoint, as if the call had never arrived. This is needed when a
+   * response is lost, for example. The first call's savepoint is kept, because a held branch always has at least one.
    */
   async forgetCall(): Promise<void> {
     const { branch } = this;

@@ -76,7 +76,8 @@ export class Hold<Callback> {
     this.#deadline = performance.now() + timeout;
     holder.holds.add(this);
 
-    // There is no need to interrupt a running call: it has the same deadline, and reports the timeout itself.
+    // Roll back the hold when it expires. There is no need to interrupt a running call: it has the same deadline, and
+    // reports the timeout itself.
     const timer = setTimeout(() => this.#mutex.run(() => this.#rollBack()), timeout).unref();
     this.finished = new Promise((resolve) => {
       this.#finish = () => {
@@ -106,7 +107,8 @@ export class Hold<Callback> {
     const index = this.#steps.findIndex((step) => step.ticket === ticket);
     if (index < 0) throw turns.failures.failConflict("lost-hold");
 
-    // Take the request's connection lock, so that its timeout cannot end the hold halfway through the rollback.
+    // `inTurn` serializes the request's database operations, which prevents a timeout from ending the hold halfway
+    // through this rollback.
     await turns.inTurn(async () => {
       const forgotten = this.#steps.splice(index + 1);
       for (const step of [...forgotten].reverse()) await this.#forget(step);
@@ -184,7 +186,7 @@ export class Hold<Callback> {
     return ticket;
   }
 
-  /** Admits the next request. The current request's work is undone unless `keep` has recorded it. */
+  /** Releases the hold for the next request. The current request's work is undone unless `keep` has recorded it. */
   async leave(work: HeldWork): Promise<void> {
     const { failures, signal } = work.turns;
 
@@ -221,9 +223,8 @@ export class Hold<Callback> {
     interrupted?.cancel(interrupted.turns.failures.failConflict("lost-hold"));
 
     return this.#mutex.run(async () => {
-      // During the rollback, the databases that were read are recorded in each branch's `scope` and, for downstream
-      // holds, in each step's `sender`. Collect these objects first, because the rollback clears `branches` and
-      // `#steps`.
+      // The rollback records which databases were read. It stores them in `scope` for a branch, and in `sender` for a
+      // downstream hold. Collect these objects first, because the rollback also clears `branches` and `#steps`.
       const reporters = [
         ...[...this.branches.values()].map(({ branch }) => branch.scope),
         ...this.#steps.map(({ remoteHolds }) => remoteHolds.sender),
@@ -243,11 +244,11 @@ export class Hold<Callback> {
   }
 
   /**
-   * Undoes a step whose ticket the sender never accepted.
+   * Undoes a step whose ticket was lost or discarded on its way back to the caller.
    *
    * Branches that the step began stay open with their snapshots, because the caller may still rely on what they read.
-   * For example, the caller calls service X, which reads a row through this service and then responds with 404. That
-   * response carries no ticket for the step, but the caller may still act on it.
+   * For example, the caller calls service X, which reads a row through this service and then responds with 404. The 404
+   * carries no ticket, so the step is undone, but the caller may still base a write on that response.
    */
   async #forget(work: HeldWork): Promise<void> {
     // `limit(0, …)` applies the default time limit, after which a hung connection is closed.

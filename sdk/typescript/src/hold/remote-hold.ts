@@ -19,7 +19,7 @@ import type { Sender } from "./sender.js";
 const PER_CALL_HEADERS =
   /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency.*|x-(http-)?method(-override)?)$/;
 
-/** A hold that a call began in another service. The request that ends it reuses that call's URL and credentials. */
+/** A hold in another service. The library ends it using the URL and credentials of the call that began it. */
 export class RemoteHold {
   readonly #target: Omit<Target, "signal">;
 
@@ -28,7 +28,7 @@ export class RemoteHold {
     { url, headers }: Target,
     private readonly firstTicket: [name: string, ticket: string],
   ) {
-    // Use OPTIONS, so that no business logic runs even if a proxy removes the transaction header.
+    // The method is OPTIONS so that no business logic runs even if a proxy removes the transaction header.
     const kept = Object.entries(headers).filter(([name]) => !PER_CALL_HEADERS.test(name));
     this.#target = { method: "OPTIONS", url, headers: Object.fromEntries(kept), withBody: false };
   }
@@ -82,9 +82,9 @@ export class RemoteHold {
   /**
    * Asks the service to roll back its hold. If that fails, the agents terminate the hold when the run ends.
    *
-   * @param needsReads whether the run continues, and might base a write on what the hold read. The response lists the
-   * databases in which such a write could lose an update (see branch/reads.ts), so the run fails if there is no
-   * response.
+   * @param needsReads true if the run continues, and might base a write on data read in the hold. Such a write could
+   * cause a lost update, so the library must learn from the response which databases to guard (see branch/reads.ts). If
+   * the service does not confirm the rollback, the run then fails.
    */
   async drop(sender: Sender, needsReads: boolean): Promise<void> {
     const tickets = new Map([this.firstTicket]);

@@ -5,8 +5,8 @@
 //
 // A service may also report a "protected read". Suppose one call reads a balance at an isolation level that prevents
 // lost updates, and a second call writes the new balance. The first call's transaction has ended by then, so the
-// database would no longer notice a concurrent update. The first response therefore names the database, and the run
-// fails if another branch writes to that database.
+// database would no longer notice a concurrent update. The first response therefore reports a protected read in that
+// database, and the run fails if another branch writes to it.
 
 import type { Turns } from "../localtx/turns.js";
 import { CallLog } from "../wire/call-log.js";
@@ -29,8 +29,8 @@ export class Sender {
   readonly log = new CallLog();
   madeCall = false;
   /**
-   * Whether a serializable run has received a response based on reads that cannot be checked for conflicts before the
-   * commit, for example because the service rolled back.
+   * Whether a response was based on reads that cannot be validated, for example because the service rolled back. A
+   * serializable run must validate its reads, that is, check them for conflicts, before it commits.
    */
   hasUnvalidatedReads = false;
 

@@ -15,10 +15,10 @@
 // 1. The client's transaction sets its savepoint, and becomes current.
 // 2. The pool's query waits until the request is idle. The transaction has nothing to undo, so it is then "suspended":
 //    its savepoint is released, and the query runs.
-// 3. The transaction becomes current again. It now needs its savepoint, and can no longer be suspended.
+// 3. The transaction becomes current again. Its savepoint is needed to undo the update, so it cannot be suspended now.
 // 4. The transaction is awaiting this query, so the query runs "beside" it: inside its savepoint, where the update is
 //    visible. A write in this position would fail the run, because the transaction's rollback would undo it.
-// 5. The transaction commits. After a rollback, query 4 would have been a dirty read, and the run could not commit.
+// 5. The transaction commits. Had it rolled back, query 4 would have been a dirty read, failing the run.
 //
 // If the current transaction has written (it is a "writer"), a statement from an unrelated task waits for it as it
 // would for a lock. If that wait times out, a read runs beside the writer, and a write fails with a conflict.
@@ -41,7 +41,7 @@ export interface Job<T = unknown> {
   /** The local transaction or savepoint that the statement belongs to. */
   scope: Scope;
   statement: Statement;
-  /** The transactions that the issuing code is definitely inside. They are probably awaiting the statement. */
+  /** The transactions known to enclose the code that issued the statement. They are probably awaiting its result. */
   inside: readonly LocalTransaction[];
   /** The transactions that started the issuing task but are not necessarily awaiting it. See ownership.ts. */
   ancestors: readonly LocalTransaction[];
@@ -101,7 +101,7 @@ class Wait {
 
 /** Decides when each of a request's statements may use the connection of one branch. */
 export class Scheduler {
-  /** The last writer for which a statement's wait timed out. Later reads do not wait for that writer again. */
+  /** The writer that most recently caused a wait to time out. Later reads run beside it without waiting. */
   #overdueWriter?: LocalTransaction;
 
   // Statements wait in first-in, first-out order. Autocommit reads have their own queue so that they can overtake
@@ -176,11 +176,13 @@ export class Scheduler {
     const { scope, statement, query } = job;
     const { transaction } = scope;
 
-    // A transaction without an explicit level expects the session's default. An autocommit statement accepts any level.
+    // A transaction without an explicit isolation level expects the session's default. An autocommit statement accepts
+    // any level.
     const implicitLevel = transaction.singleStatement ? undefined : "default";
     await branch.ensureRunning(statement.isolation ?? transaction.mode.isolation ?? implicitLevel);
 
-    // If another transaction is current, let it continue, suspend it, wait for it, or run beside it, in that order.
+    // If another transaction is current, first give it a chance to finish, and then try to suspend it. If it cannot be
+    // suspended, the statement either waits for it or runs beside it.
     const { current } = savepoints;
     let runsBeside = false;
     if (current && current !== transaction) {
@@ -212,7 +214,7 @@ export class Scheduler {
   }
 
   /**
-   * Reports whether the statement should step back and let the current transaction continue.
+   * Reports whether the statement should wait and let the current transaction continue.
    *
    * As long as the request is making progress, that transaction may finish by itself, which avoids any overlap. This
    * kind of waiting has no timeout, so it does not apply to an unrelated task that is blocked by a writer. That case is
@@ -232,9 +234,10 @@ export class Scheduler {
   /**
    * Reports whether the current transaction is presumably awaiting this statement, so that waiting would deadlock.
    *
-   * The library cannot always know. If a transaction's code awaits an HTTP call and then uses the pool, it looks the
-   * same as a background task that the transaction started. In that case a read is presumed to be awaited, because it
-   * can run beside the transaction. A write is presumed not to be, because waiting is its only chance to succeed.
+   * The library cannot always tell. If a transaction's code awaits an HTTP call and then queries the pool, the query is
+   * indistinguishable from one sent by a background task that the transaction started. In that case a read is presumed
+   * to be awaited, because it can run beside the transaction. A write is presumed not to be, because waiting is its
+   * only chance to succeed.
    */
   #isAwaitedByCurrent(job: Job): boolean {
     const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.savepoints.current);
@@ -292,14 +295,15 @@ export class Scheduler {
     try {
       const result = await statements.execute(statement, query);
 
-      // A function in the query may have changed a setting. `hideSettings` and `suspendSettings` both check for that,
-      // so one of them must run before the rollback erases the evidence. `suspendSettings` also saves the reader's
-      // settings for its later statements.
+      // The query may have called a stored function that changed a setting without the library's knowledge.
+      // `hideSettings` and `suspendSettings` both detect this, so one of them must run before the rollback reverts the
+      // setting. `suspendSettings` also saves the reader's settings for its later statements.
       if (reader.singleStatement) routines?.hideSettings();
       else reader.suspendedSettings = await routines?.suspendSettings();
       return result;
     } catch (error) {
-      // A transaction that is declared read-only would have received the same error without the library.
+      // If the read-only savepoint caused a write to be rejected, report the overlap. If the application itself
+      // declared the transaction read-only, the write would have failed anyway, so keep the original error.
       const isCausedByOverlap = isRefusedWrite(error) && !reader.mode.readOnly;
       throw isCausedByOverlap ? this.#failHiddenWrite() : error;
     } finally {

@@ -19,13 +19,16 @@ import { countSubtransaction } from "./subtransactions.js";
 import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
 
-/** Manages the savepoints of one request in one branch. Its methods need the connection lock (`Turns.inTurn`). */
+/**
+ * Manages the savepoints of one request in one branch. Call its methods only while holding the connection lock
+ * (`Turns.inTurn`).
+ */
 export class Savepoints {
   readonly branch: Branch;
   readonly settings: Settings;
   /**
-   * Whether a transaction that had only locked rows, as with SELECT FOR UPDATE, was rolled back. In a hold, the caller
-   * may wrongly expect those locks to last until its next call.
+   * Whether a transaction that had only locked rows, as with SELECT FOR UPDATE, was rolled back. PostgreSQL then
+   * releases the locks, although in a hold the caller may expect them to last until its next call.
    */
   releasedLocks = false;
   /** Called when the current transaction ends or is suspended. */
@@ -52,7 +55,10 @@ export class Savepoints {
     if (shared) this.#sharedReads = new SharedReads(statements, shared);
   }
 
-  /** PostgreSQL's stored routines for detecting writes and restoring settings. Undefined in MariaDB and MySQL. */
+  /**
+   * The routines that Concordat installs in PostgreSQL to detect writes and restore settings. Undefined in MariaDB and
+   * MySQL.
+   */
   get #routines() {
     return this.branch.protocol.savepoints;
   }
@@ -61,7 +67,10 @@ export class Savepoints {
     return this.#current;
   }
 
-  /** Records the start of a statement. Throws if it would see another transaction's settings or break its isolation. */
+  /**
+   * Records the start of a statement. Throws if the statement would see another transaction's settings, or writes that
+   * its own isolation level should hide.
+   */
   start(transaction: LocalTransaction): void {
     this.settings.check(transaction);
 
@@ -98,8 +107,9 @@ export class Savepoints {
     if (this.#routines) {
       await this.settings.save(transaction, statement);
     } else if (!transaction.written) {
-      // MariaDB and MySQL detect writes by comparing the session's row counters. Reading them costs a round trip, so
-      // take a baseline only if `hasWritten` may be called for this transaction.
+      // In MariaDB and MySQL, the library detects writes by comparing the session's row counters with a baseline.
+      // Reading the counters costs a round trip, so take a baseline only if `hasWritten` may be called for this
+      // transaction.
       const needsBaseline = !singleStatement || mode.readOnly || this.#started.size > 1;
       if (needsBaseline) transaction.counters ??= await branch.writeCounters();
     }
@@ -112,7 +122,8 @@ export class Savepoints {
     } catch (error) {
       this.#sharedReads?.noteFailure();
 
-      // The database has discarded the scope's work. Rolling back now lets other transactions use the connection.
+      // After an error, PostgreSQL rejects all statements until a rollback. Roll back the scope now, so that other
+      // transactions can use the connection.
       if (dialect.errorAborts && isFromDatabase(error)) {
         await this.#undo(scope).catch(() => {}); // an error here has already marked the branch as lost
         if (sharesSavepoint && !this.#doomed) await this.#checkUndoneReads(error);
@@ -133,8 +144,9 @@ export class Savepoints {
   }
 
   /**
-   * Consecutive SELECTs share a savepoint, so a failed one rolls back the others too. This fails the run if one of them
-   * may have written, for example through a view, because the application believes that the write is committed.
+   * Fails the run if rolling back a failed SELECT may have undone a write. Consecutive SELECTs share a savepoint, so
+   * they are rolled back together. An earlier one may have written, for example through a view, and the application
+   * believes that its write is committed.
    */
   async #checkUndoneReads(cause: unknown): Promise<void> {
     if (!(await this.#sharedReads?.hasWritten())) return;
@@ -179,15 +191,16 @@ export class Savepoints {
     return transaction.written;
   }
 
-  /** Releases the current transaction's savepoints and returns true, unless a rollback would still need them. */
+  /** Releases the current transaction's savepoints unless a rollback needs them. Returns whether it did so. */
   async suspend(transaction: LocalTransaction): Promise<boolean> {
-    // A rollback would have to undo writes, session-level settings, and any SET LOCAL inside a nested savepoint.
+    // The savepoints are needed to undo writes, session-level settings, and any SET LOCAL inside a nested savepoint.
     const hasNestedSettings = transaction.savedSettings && this.#savepoints.length > 1;
     if (transaction.changedSession || hasNestedSettings || (await this.hasWritten(transaction))) return false;
 
     transaction.suspendedSettings = await this.#routines?.suspendSettings();
     if (transaction.suspendedSettings && this.#savepoints.length > 1) {
-      // A function changed a setting, possibly inside a nested savepoint whose rollback would have to undo it.
+      // One of the application's stored functions changed a setting, possibly inside a nested savepoint. That savepoint
+      // is needed to undo the change, so reapply the settings and keep the transaction current.
       transaction.savedSettings = true;
       this.settings.resume(transaction);
       return false;
@@ -247,8 +260,7 @@ export class Savepoints {
   }
 
   /**
-   * Fails the run if a real transaction could not have committed these writes, because it is read-only or could lose an
-   * update.
+   * Fails the run if the transaction wrote despite being read-only, or if its writes could cause a lost update.
    *
    * Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
    * database would reject A's write. In a branch, A and B share one database transaction, so the library must do the
@@ -256,7 +268,7 @@ export class Savepoints {
    */
   async #checkCommit(transaction: LocalTransaction): Promise<void> {
     const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);
-    // If the dialect has read-only savepoints, the database has already enforced this.
+    // If the dialect has read-only savepoints, the database has already rejected any write in a read-only transaction.
     const mustNotWrite = transaction.mode.readOnly && !this.branch.dialect.setReadOnly;
     const matters = transaction.stale || mustNotWrite || earlierReaders.length > 0;
     if (!matters || !(await this.hasWritten(transaction))) return;

@@ -54,9 +54,9 @@ export class Session {
   hasForeignState: boolean;
   tookSessionLock = false;
 
-  /** In MariaDB and MySQL, SET TRANSACTION applies to the next transaction. */
+  /** The mode requested by SET TRANSACTION, which in MariaDB and MySQL applies to the next transaction. */
   #nextMode: Mode = {};
-  /** The name in the last SAVEPOINT command that was rejected because its transaction had already failed. */
+  /** The name of the most recent savepoint that could not be set because its transaction had already failed. */
   #refusedSavepoint?: string;
   /** Keeps statements in order, because an application may send several without awaiting each one. */
   readonly #order = new Mutex();
@@ -85,8 +85,9 @@ export class Session {
     const statement = new Statement(query.text, this.#dialect.syntax, [query.values.copy].flat());
     const { control } = statement;
 
-    // Note which local transactions the calling code is inside, before an await loses that information. The scheduler
-    // must not make the statement wait for a transaction that is itself awaiting the statement.
+    // The scheduler may make this statement wait for another connection's transaction to end. That would deadlock if
+    // the statement was issued from inside that transaction. Capture the transactions that enclose the calling code
+    // now, because this information is lost after an await.
     const { known: inside, ancestors } = turns.ownership;
 
     const result = this.#order.run(async () => {
@@ -125,8 +126,8 @@ export class Session {
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement);
 
-    // Knex sends this query before its first transaction. Do not begin the branch for it, so that the transaction can
-    // still choose the isolation level.
+    // Knex sends this query before its first transaction. Send it without beginning the branch, which would fix the
+    // isolation level before that transaction could choose one.
     if (statement.text === "select version();" && branch.state === "new") {
       return turns.inTurn(() => branch.interruptible(() => branch.send(send)));
     }
@@ -186,7 +187,7 @@ export class Session {
 
   /**
    * Allows only one open connection to use session locks. The connections share a database session, and session locks
-   * are reentrant, so the locks would not exclude each other.
+   * are reentrant, so two connections could hold the same lock at once.
    */
   #noteSessionLock(): void {
     if ([...this.shared.sessions].some((other) => other !== this && other.tookSessionLock)) {
@@ -278,7 +279,7 @@ export class Session {
     return turns.inTurn(() => branch.interruptible(() => savepoints[how](scope)));
   }
 
-  /** Rolls back a transaction that the application left open. Requires the connection lock (`Turns.inTurn`). */
+  /** Rolls back a transaction that the application left open. Must be called inside `Turns.inTurn`. */
   async abandonTransaction(): Promise<void> {
     const { savepoints } = this.shared;
     const transaction = this.scope?.transaction;
@@ -300,9 +301,9 @@ export class Session {
     if (this.#released) return;
     this.#released = true;
 
-    // The shared database session cannot really be discarded yet. If this connection changed the session's state, keep
-    // the connection in `sessions`, so that later connections cannot inherit the state and the real connection is not
-    // reused.
+    // The shared database session cannot really be discarded yet. If this checkout changed the session's state, leave
+    // it in `sessions` as a record of the change. Statements on later checkouts then fail instead of inheriting the
+    // state, and the real connection is not reused.
     const leave = () => (discard && this.changedState) || sessions.delete(this);
     if (!this.scope && !turns.ended) leave();
 

@@ -8,8 +8,8 @@
 // Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
 // second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
 // committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and
-// fails the run if it has. A write can be attributed to the reads only if nothing else has written, so sharing stops
-// at the branch's first write.
+// fails the run if it has. That check cannot tell which statement wrote, so reads stop sharing savepoints once the
+// branch is known to have written.
 
 import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
@@ -19,7 +19,7 @@ import type { Statements } from "./statement.js";
 export class SharedReads {
   /** The number of plain reads that have used the open savepoint. */
   #reads = 0;
-  /** Cancels the queued release of the savepoint. Returns false if another statement has followed it. */
+  /** Cancels the queued release of the savepoint. Returns false if another statement has been issued since. */
   #reopen?: () => boolean;
   #hasFailed = false;
 
@@ -49,8 +49,8 @@ export class SharedReads {
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // Assume that any local transaction may write. Users are advised to run a SELECT with side effects in a local
-    // transaction, so a write made there must not be blamed on the plain reads that follow.
+    // A local transaction may write even if it contains only SELECTs: users are advised to put a SELECT with side
+    // effects in one. Note that possibility, so that the write is not attributed to the plain reads that follow.
     if (!isAutocommit) statements.noteMayHaveWritten();
 
     // Reuse the savepoint if its RELEASE can still be cancelled and the branch has not written. If `writes` is
@@ -67,7 +67,7 @@ export class SharedReads {
     return false;
   }
 
-  /** Stops sharing the savepoint. After a driver error such as a timeout, the statement may still be running. */
+  /** Prevents reuse of the savepoint after a driver error such as a timeout, which may leave the read running. */
   noteFailure(): void {
     this.#hasFailed = true;
   }
@@ -78,7 +78,10 @@ export class SharedReads {
     if (!this.#hasFailed) this.#reopen = reopen;
   }
 
-  /** Queues the check for changed settings and the RELEASE. Returns a function that cancels both. */
+  /**
+   * Queues the RELEASE, preceded by any SQL needed to detect or undo a setting that the reads changed through a
+   * function. Returns a function that removes these statements from the queue.
+   */
   #deferEnd(): () => boolean {
     return this.statements.branch.deferRevocably(
       ...this.database.endOfReads(this.isShared),

@@ -1,6 +1,6 @@
-// The last stage before an application statement reaches the driver. It records what the statement may have done, such
-// as writing rows or changing the session. The library later uses these facts to decide whether the branch must be
-// prepared, and whether its connection can safely return to the pool.
+// This module is the last stage before an application statement reaches the driver. It records what the statement may
+// have done, such as writing rows or changing the session. The library later uses these facts to decide whether the
+// branch must be prepared, and whether its connection can safely return to the pool.
 
 import type { Branch } from "../branch/branch.js";
 import { conflictOf, isRefusedCommit } from "../branch/sql-error.js";
@@ -22,9 +22,12 @@ export class Statements {
   writes: "none" | "unknown" | "some" = "none";
   /** The number of local transactions and autocommit statements that appeared to write. */
   subtransactions = 0;
-  /** The session's read-only default may have changed since the branch began. */
+  /** Whether the session's read-only default may have changed since the branch began. */
   readOnlyMayDiffer = false;
-  /** A statement has changed the session irreversibly. In a hold, the next call would inherit that, and must fail. */
+  /**
+   * Whether a statement has changed the session in a way that the library cannot revert. If so, the next call in a hold
+   * is rejected, because it would inherit the change.
+   */
   irreversibleChange = false;
   /** Called before each statement that looks like a write. It may throw to reject the statement. */
   admitWrite?: () => void;
@@ -48,8 +51,9 @@ export class Statements {
     await branch.protocol.keepLocks?.(statement.changesSessionLocks);
     await branch.step();
 
-    // Record changes to the session. PostgreSQL (`rollbackUndoesSettings`) can restore any setting whose name is known.
-    // In MariaDB and MySQL, the library does not know what a SET has changed, and assumes the worst.
+    // Record changes to the session. In PostgreSQL (`rollbackUndoesSettings`), the library can restore any setting
+    // whose name it knows. In MariaDB and MySQL, it does not know what a SET has changed, so it assumes that the change
+    // is irreversible and may affect the read-only default.
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.irreversibleChange ||= rollbackUndoesSettings ? hasUnknownSetting : traits.has("session");
     const namesReadOnly = hasUnknownSetting || sessionSettings.includes("default_transaction_read_only");

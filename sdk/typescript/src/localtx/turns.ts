@@ -24,11 +24,17 @@ export class Turns {
   ended = false;
   /** Whether the application attempted a statement or a call after the request had ended. */
   wasUsedTooLate = false;
-  /** Whether a branch has written in enough savepoints to slow PostgreSQL down. If so, a warning is logged. */
+  /**
+   * Whether a branch has enough subtransactions (savepoints with writes) to slow PostgreSQL down. If so, a warning is
+   * logged.
+   */
   hasManySubtransactions = false;
   /** The number of calls in progress. */
   calls = 0;
-  /** A counter that increases whenever a statement or a call completes. The scheduler uses it to detect idleness. */
+  /**
+   * A counter that increases whenever a statement or a call completes. While a statement waits for another local
+   * transaction, the scheduler watches this counter to tell whether the request is still making progress.
+   */
   progress = 0;
 
   readonly #mutex = new Mutex();
@@ -47,7 +53,7 @@ export class Turns {
     return this.calls + this.#operations.size > 0;
   }
 
-  /** The innermost scope of each open local transaction. The running code may be inside any of them. */
+  /** The innermost scope (nesting level) of each open local transaction. */
   get openScopes(): Scope[] {
     const scopes: Scope[] = [];
     for (const sessions of this.sessionsOfBranches) {
@@ -62,7 +68,7 @@ export class Turns {
     if (this.ended) throw this.tooLate();
   }
 
-  /** Returns the error for work that comes after the end of the request. */
+  /** Returns the error for a statement or call that is attempted after the request has ended. */
   tooLate(): ConcordatError {
     this.wasUsedTooLate = true;
     const message =
@@ -74,8 +80,8 @@ export class Turns {
   /**
    * Runs `work` with exclusive access to the request's connections, after all previously queued work.
    *
-   * The work runs with an empty async context. Otherwise the patched driver would mistake the library's statements for
-   * application statements that bypass the transaction.
+   * The work runs with an empty async context. The library patches the driver to detect application statements that
+   * bypass the transaction, and in the request's context that check would also flag the library's own statements.
    */
   inTurn<T>(work: () => Promise<T>): Promise<T> {
     return this.#mutex.run(() => withoutContext(work));

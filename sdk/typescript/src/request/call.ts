@@ -92,7 +92,8 @@ class Call<T> {
       });
 
       // A failed call's work is kept too, provided that it only read. For example, a caller may create a resource
-      // because a GET returned 404, and that read and the later write must share the hold's database transaction.
+      // because a GET returned 404, and the database can detect a conflicting change only if that read and the later
+      // write share the hold's transaction.
       if (response.status < 400 || !this.#wrote) this.#keep();
       if (response.status < 400 && this.#wrote) request.effects.noteRemoteWrite(scopes, response);
 
@@ -105,7 +106,8 @@ class Call<T> {
       response?.discard();
       throw error;
     } finally {
-      // A serializable run relies on every branch being checked for conflicts, which is impossible for discarded work.
+      // A serializable run may commit only if all of its reads are checked for conflicts. If a service did work and
+      // redirected, and a later hop then failed, that work is discarded unchecked, so the run must not commit.
       if (request.serializable && this.#pendingSource) {
         forbidSuccessAfter(
           request.sender,
@@ -114,8 +116,8 @@ class Call<T> {
         );
       }
 
-      // Roll back the holds that were not kept. If the run continues, ask which databases they read, because a later
-      // write to one of those databases could lose an update.
+      // Roll back the holds that were not kept. If the run continues, ask the services which databases those holds
+      // read. A later write to one of them would run in a new branch, and could therefore lose an update.
       const runContinues = !request.failure && !request.ended;
       await Promise.all(this.#holds.map((hold) => hold.drop(request.sender, runContinues)));
       unlock?.();
@@ -134,7 +136,10 @@ class Call<T> {
     this.#pendingSource = undefined;
   }
 
-  /** Sends the call and follows redirects. If the HTTP client followed them, their receipts would be lost. */
+  /**
+   * Sends the call and follows redirects. If the HTTP client followed them itself, the receipts in the redirect
+   * responses would be lost.
+   */
   async #sendAll(first: Target): Promise<CallResponse<T>> {
     const { request, call } = this;
 
@@ -184,8 +189,9 @@ class Call<T> {
       logged.receipts = answer.receipts;
       return answer;
     } catch (error) {
-      // Some clients attach the partial response to their error. The application could act on it, although the
-      // service's branch will be rolled back without its reads being checked for conflicts.
+      // Some clients attach the partial response to their error. The application could act on that response, but the
+      // service's branch will be rolled back, so its reads are never checked for conflicts. A serializable run
+      // therefore must not commit.
       const status = request.serializable && call.statusIn?.(error);
       if (status) {
         forbidSuccessAfter(
@@ -221,8 +227,8 @@ class Call<T> {
     if (onlyRedirects || (failed && !receipts?.readOnly)) return;
 
     // A returned ticket is valid only if the request asked for holds, and the ticket names the process that has the
-    // hold. It also must not replace the placeholder BUSY. That placeholder marks an upstream service that is waiting
-    // for this call, so the call cannot have changed that service's hold.
+    // hold. It also must not replace the placeholder BUSY. When service A calls B, A sends BUSY in place of its own
+    // ticket. A's hold is in use until B responds, so B cannot have a new ticket for it.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsAreValid = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);

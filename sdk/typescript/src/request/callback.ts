@@ -43,8 +43,8 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     if (undone.length === 0) return true;
 
     // Suppose that two tasks run under Promise.all. One rolls back its transaction, while the other registers a
-    // callback that sends an email. Dropping the callback would lose the email for work that commits, but keeping a
-    // callback of the first task would announce work that was undone. If it is unclear which task registered the
+    // callback that sends an email. That email must be sent if the run commits. Had the first task registered the
+    // callback, however, the email would announce work that was undone. If it is unclear which task registered the
     // callback, the request must fail.
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
@@ -71,7 +71,7 @@ export async function runCallbacks(callbacks: Callback[], ending: Ending, owner:
   }
 }
 
-/** Registers callbacks that run in the background, so that `waitForCallbacks` waits for them. */
+/** Tracks a promise for callbacks that run in the background, so that `waitForCallbacks` can wait for it. */
 export function trackCallbacks(running: Promise<void>): void {
   pendingCallbacks.add(running);
   void running.finally(() => pendingCallbacks.delete(running));
@@ -99,7 +99,7 @@ export class OrdinaryTransaction {
     return ordinaryTransactions.run(this, work);
   }
 
-  /** Ends the transaction. `ending` is undefined if the commit threw, because it may still have taken effect. */
+  /** Ends the transaction. `ending` is undefined if the outcome is unknown because the commit threw. */
   async end(ending?: Ending): Promise<void> {
     this.ended = true;
     if (ending === "commit" && this.parent) this.parent.callbacks.push(...this.callbacks);
@@ -118,7 +118,7 @@ export function followTransaction<T>(
 ): Promise<T> {
   const work = args.find((arg) => typeof arg === "function");
 
-  // An object in the async context is a request in a distributed transaction, which tracks callbacks itself.
+  // Inside a distributed transaction, the store contains the request object, which tracks callbacks itself.
   if (!work || typeof storage.getStore() === "object") return begin(...args);
 
   const transaction = new OrdinaryTransaction(isSavepoint);

@@ -68,8 +68,8 @@ export async function waitForCallbacks(): Promise<void> {
 
 /**
  * Registers a callback to run after the global commit, unless an enclosing local transaction or savepoint rolls back.
- * If the library cannot tell whether the callback belongs to that local transaction or to a concurrent task, the
- * rollback fails the run instead.
+ * If a local transaction rolls back and the library cannot tell whether the callback was registered inside it or by a
+ * concurrent task, the run fails.
  *
  * Callbacks run outside the transaction, in order and at most once, and their errors become process warnings. They are
  * best effort: if the outcome remains unknown or the process dies, they never run. Put work that must not be lost in a
@@ -79,8 +79,8 @@ export async function waitForCallbacks(): Promise<void> {
  * the service learns the outcome from its database.
  *
  * Outside a Concordat transaction, the callback waits for the enclosing transaction of a wrapped TypeORM, Knex or
- * Prisma instance. Anywhere else it runs immediately, and its result is returned. That includes transactions begun with
- * Drizzle or directly on a driver, so call this function only after those have committed.
+ * Prisma instance. Anywhere else it runs immediately, and its result is returned. It also runs immediately inside a
+ * transaction begun with Drizzle or directly on a driver, so in that case commit first and then call this function.
  */
 export function afterCommit(callback: () => unknown): Promise<unknown> {
   return Promise.resolve(addCallback(callback, "commit") ? undefined : callback());
@@ -102,7 +102,7 @@ export function afterRollback(callback: () => unknown): void {
   addCallback(callback, "rollback");
 }
 
-/** Returns false if there is no transaction to wait for. */
+/** Registers a callback with the enclosing transaction. Returns false if there is none. */
 function addCallback(callback: () => unknown, after: Ending): boolean {
   const request = current();
   if (request) {
@@ -119,7 +119,8 @@ function addCallback(callback: () => unknown, after: Ending): boolean {
 
 /**
  * Declares that the handler neither reads nor modifies rows written by other calls in the same run, for example when
- * there is one call per order item. Each call then gets its own branch, instead of failing with `second-call`.
+ * there is one call per order item. Each call then gets its own branch. Without this declaration, opening a second
+ * branch in the same database fails with `second-call`.
  *
  * Independent calls can block on each other's locks, can lose updates, and cannot see each other's writes. The
  * transaction's `hold` option has none of these risks.
@@ -156,7 +157,8 @@ export function addBranch({ participant, payload }: Payload): void {
 
   request.effects.payloads.push({ participant, payload: JSON.parse(JSON.stringify(payload)) });
 
-  // Rolling back a local transaction does not remove the payload, so such a rollback must now fail the run.
+  // Rolling back a local transaction does not remove the payload, so the run must fail if an enclosing local
+  // transaction rolls back later.
   request.effects.noteRemoteWrite(request.turns.openScopes);
 }
 

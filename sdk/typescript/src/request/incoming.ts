@@ -29,7 +29,7 @@ export interface IncomingRequest {
   readonly reply?: Reply;
   /** Whether the request joined a transaction. If so, buffer the response until `finish` resolves. */
   readonly joined: boolean;
-  /** If the request uses a hold, the id of this service instance in this process. */
+  /** The id of this service instance, if the request uses a hold. */
   readonly holder?: string;
   /** If the request joined a transaction, a signal that aborts on timeout or when `cancel` is called. */
   readonly signal?: AbortSignal;
@@ -63,8 +63,8 @@ export class OrdinaryRequest implements IncomingRequest {
   constructor(readonly reply?: Reply) {}
 
   /**
-   * Runs `work` as outside work, so that even a strict pool accepts its statements without a transaction. This also
-   * replaces any context leaked by another request.
+   * Runs `work` as outside work, because a pool with the `strict` option would otherwise reject its statements for
+   * having no transaction. This also replaces any context leaked by another request.
    */
   run<T>(work: () => T): T {
     return enter("outside", work);
@@ -85,7 +85,10 @@ export class JoinedRequest implements IncomingRequest {
   matched?: object;
   #handlerFailed = false;
 
-  /** `call` signs the response header. `service` is the registry of holds, which only a named service has. */
+  /**
+   * `call` is the request's signature, which is needed to sign the response. `service` is the registry of holds, which
+   * only a named service has.
+   */
   constructor(
     readonly request: Request,
     private readonly call: CallSignature,
@@ -149,7 +152,7 @@ export class JoinedRequest implements IncomingRequest {
     await request.endWork();
 
     if (this.#handlerFailed && !(await request.isReadOnly())) {
-      // The application has chosen not to show this error to the caller, so the message leaves it out.
+      // The message omits the handler's exception, because the application chose to hide it from the caller.
       throw request.failures.fail(
         "rollback-only",
         "the handler failed after a write or a callback, but its response reports success, so the caller could not " +
@@ -157,8 +160,9 @@ export class JoinedRequest implements IncomingRequest {
       );
     }
 
-    // If the handler threw, it has only read, so there is normally nothing to prepare. However, a serializable run also
-    // prepares read-only branches. A failed handler's branches must never be prepared, so roll back in that case.
+    // A handler that threw gets this far only if it wrote nothing, so normally no branch would be prepared. A
+    // serializable run, however, prepares even read-only branches. Roll back instead, because a failed handler's
+    // branches must never be prepared.
     if (this.#handlerFailed && request.serializable && !request.hold) return this.#endAfterFailure();
 
     if (!request.hold) return this.#prepare();
@@ -168,9 +172,10 @@ export class JoinedRequest implements IncomingRequest {
   /**
    * Ends a request with an error status, and undoes its writes.
    *
-   * Its reads still matter: the caller may, for example, create a resource because this request returned 404. In a
-   * hold, the database transaction therefore stays open, so that the read and the write share it. Without a hold, the
-   * transaction is rolled back, and the header lists the databases in which a later write could cause a lost update.
+   * The request's reads still matter: the caller may, for example, create a resource because this request returned 404.
+   * In a hold, the database transaction therefore stays open, so that the read and the write share it. Without a hold,
+   * the transaction is rolled back, which ends any protection against lost updates that its isolation level gave those
+   * reads. The header lists the affected databases.
    */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
@@ -239,8 +244,8 @@ export class JoinedRequest implements IncomingRequest {
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
 
-    // Too many savepoints with writes slow down PostgreSQL. The warning is logged once per route, so it has to wait
-    // until now, when the framework's matched route is known.
+    // Warn if the request wrote in so many savepoints that it may slow down PostgreSQL. The warning is logged once per
+    // route, and the matched route is not known until now.
     if (this.request.turns.hasManySubtransactions) {
       const { method, path } = this.head;
       this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);
@@ -251,7 +256,10 @@ export class JoinedRequest implements IncomingRequest {
     this.span.end({ "concordat.id": this.request.id }, failed);
   }
 
-  /** Flags a handler that appears to have done nothing. It may have lost its context, or used an unwrapped pool. */
+  /**
+   * Warns, or fails the request, if the library saw the handler do no work. The handler may have lost its async context
+   * or used an unwrapped pool, and so written outside the transaction.
+   */
   #checkDidWork(status: number): void {
     const { request, route, head } = this;
 
@@ -305,7 +313,8 @@ export class JoinedRequest implements IncomingRequest {
     const { request } = this;
     if (!request.serializable || request.failure || request.sender.hasUnvalidatedReads) return false;
 
-    // Work that was rolled back cannot be checked, so a failed request qualifies only if it cannot have read anything.
+    // Reads cannot be checked after a rollback, so a request that was rolled back qualifies only if it neither used a
+    // pool nor called a service.
     const hadWork = request.usedPool || request.exposed;
     return keepsWork || !hadWork;
   }

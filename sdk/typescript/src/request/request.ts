@@ -67,7 +67,10 @@ export class Request {
   readonly name: string;
   readonly role: RequestOptions["role"];
   readonly lockTimeout: number;
-  /** Whether the handler must not redirect, because the caller's HTTP client would lose that response's receipts. */
+  /**
+   * Whether the handler must not redirect, because the caller's HTTP client would follow the redirect without
+   * collecting the receipts in the redirect response.
+   */
   readonly noRedirect: boolean;
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   readonly serializable: boolean;
@@ -83,7 +86,7 @@ export class Request {
   readonly sender: Sender;
   /** The holds that this request's calls have begun in other services. */
   readonly remoteHolds: RemoteHolds;
-  /** The request's callbacks, payloads and writes in other services. */
+  /** The effects that a database rollback cannot undo: callbacks, payloads, and writes made by other services. */
   readonly effects: Effects;
 
   /** The hold in which this request runs, if any. The hold then owns the request's branches. */
@@ -100,9 +103,9 @@ export class Request {
   readonly #deadline: number;
   readonly #timer: NodeJS.Timeout;
   readonly #controller = new AbortController();
-  /** The parts of this request that its hold needs, in order to record the request as a step or to undo it. */
+  /** The state that a hold uses to record this request as a step, or to undo its work. */
   readonly #heldWork: HeldWork;
-  /** Set when `close` starts to leave the hold. It resolves once the hold is free for the next call. */
+  /** A hold serves one request at a time. `close` sets this promise, which resolves once the hold is released. */
   #leftHold?: Promise<void>;
 
   constructor(options: RequestOptions) {
@@ -132,7 +135,7 @@ export class Request {
     this.#heldWork = { turns: this.turns, branches: [], remoteHolds: this.remoteHolds, cancel };
   }
 
-  /** Aborts at the timeout, and when the request is cancelled. */
+  /** A signal that aborts when the request times out or is cancelled. */
   get signal(): AbortSignal {
     return this.#controller.signal;
   }
@@ -160,13 +163,16 @@ export class Request {
     return this.#databaseBranches[0]?.onePhase;
   }
 
-  /** The request as its branches see it. None of these options can change once the request has used a pool. */
+  /**
+   * The options and state that the request shares with its branches. The options cannot change once the request has
+   * used a pool.
+   */
   get scope(): BranchScope {
     const { name, lockTimeout, isolation, serializable, independent, signal, failures } = this;
 
-    // A service tells its caller which databases it has read, because a write there by a later call could cause a lost
-    // update (see branch/reads.ts). A serializable run does not need this, because it keeps all its branches until the
-    // decision.
+    // A read-only branch ends with its call. If a later call writes a value based on what the branch read, the database
+    // cannot detect a lost update. A service therefore tells its caller which databases it has read (see
+    // branch/reads.ts). A serializable run does not need this, because it keeps all its branches until the decision.
     const reportsReads = this.role === "service" && !serializable;
     return {
       run: name,
@@ -256,12 +262,15 @@ export class Request {
     return new LocalBranch(new Statements(branch), this.turns);
   }
 
-  /** Like `turns.drain`, but with a short time limit, so that a slow statement does not delay a rollback. */
+  /** Waits for running statements, but only briefly, so that a slow statement does not delay a rollback. */
   async drainBriefly(): Promise<void> {
     if (!this.failure) await within(GRACE_PERIOD, this.signal, (signal) => this.turns.drain(signal));
   }
 
-  /** Stops accepting work after a success, and throws if the work must not commit. Call `turns.drain` first. */
+  /**
+   * Stops accepting work once the handler or transaction function has succeeded. Throws if the work must not commit.
+   * Call `turns.drain` first.
+   */
   async endWork(): Promise<void> {
     if (this.remaining <= 0) this.cancel(this.#timedOut());
     this.checkAlive();
@@ -284,11 +293,15 @@ export class Request {
       );
     }
 
-    // `veto` is the reason that was given to `forbidSuccess`. It takes effect now that the request tries to succeed.
+    // `forbidSuccess` does not fail the run immediately; it only stores its reason in `veto`. Fail the run now, because
+    // the work would otherwise commit.
     if (this.failures.veto) throw this.failures.fail("rollback-only", this.failures.veto);
   }
 
-  /** Waits for the hold to become free, and enters it at the state named by `ticket`. The first call has no ticket. */
+  /**
+   * Waits for the hold to become free, locks it, and rolls back any steps after the one that `ticket` names. The first
+   * call has no ticket.
+   */
   async enterHold(hold: Hold<ScopedCallback>, ticket?: string): Promise<void> {
     await hold.enter(this.#heldWork);
     this.hold = hold;
@@ -340,8 +353,10 @@ export class Request {
     this.#stopWork();
     await this.#eachHeld((held) => held.rollBackCall());
 
-    // The writes that this call made in other services must be undone too. A ticket stands for all of a service's work
-    // up to that point, so there is no way to keep only its reads. Discard everything that those services returned.
+    // The writes that this call made in other services must be undone too. A ticket covers both the reads and the
+    // writes of a service, so the writes cannot be discarded separately. Discard all the receipts and tickets that
+    // those services returned. A serializable run can then no longer check that the data they read is unchanged, which
+    // `hasUnvalidatedReads` records.
     if (this.effects.hasRemoteWrites) {
       this.sender.hasUnvalidatedReads = true;
       this.sender.receipts.clear();
@@ -355,7 +370,8 @@ export class Request {
   }
 
   /**
-   * Prepares the downstream holds, and then the request's own branches. Call `endWork` first.
+   * Prepares the holds that this request began in other services, and then the request's own branches. Call `endWork`
+   * first.
    *
    * If the run qualifies for a one-phase commit, this commits instead. It then throws only if nothing was committed,
    * and otherwise leaves the outcome in `onePhase`.
@@ -401,7 +417,10 @@ export class Request {
     return branches.find((branch) => branch.writeStatements > 0) ?? branches[0];
   }
 
-  /** Throws if the request failed or was cancelled. Rolled-back branches could otherwise pass for read-only ones. */
+  /**
+   * Throws if the request failed or was cancelled. Its branches may then have been rolled back, and without this check
+   * they could be mistaken for read-only branches that have nothing to commit.
+   */
   checkAlive(): void {
     if (this.failure) throw this.failure;
     this.signal.throwIfAborted();
@@ -410,8 +429,8 @@ export class Request {
   /** Interrupts the work, and rolls back what is not prepared. */
   cancel(reason: unknown): void {
     this.#controller.abort(reason);
-    // Test mode only pretends to prepare. Once the function has ended, closing would return a connection to the pool
-    // with its transaction still open, so leave that connection to `commit` or `rollBack`.
+    // In test mode, a "prepared" branch is really an open transaction. Calling `close` after the transaction function
+    // has ended would return the connection to the pool in that state, so let `commit` or `rollBack` release it.
     if (!(this.role === "test" && this.ended)) void this.close();
   }
 
@@ -462,7 +481,7 @@ export class Request {
     return this.turns.inTurn(() => runOnAll([...this.branches.values()], step, timeout));
   }
 
-  /** Like `#each`, for the branches that the request has borrowed from its hold. */
+  /** Runs an operation as `#each` does, but on the branches that the request has borrowed from its hold. */
   #eachHeld(step: (branch: HeldBranch) => Promise<void>): Promise<void> {
     return this.turns.inTurn(() => runOnAll(this.#heldWork.branches, step, 0));
   }
@@ -476,7 +495,7 @@ export class Request {
 
 /**
  * Runs `step` on all branches concurrently, waits for all of them, and then throws the first error. Cancellation does
- * not interrupt the steps, but a connection that hangs is closed.
+ * not interrupt these operations, but a connection that hangs is closed.
  */
 async function runOnAll<T extends { branch: Branch }>(all: T[], step: (one: T) => Promise<void>, timeout: number) {
   const steps = all.map((one) => one.branch.limit(timeout, () => step(one)));

@@ -94,8 +94,9 @@ export class Routes {
 }
 
 /**
- * Reports whether the path contains a "." or ".." segment. Only some routers resolve these, so "/orders/../login" could
- * reach a route that does not participate in transactions.
+ * Reports whether the path contains a "." or ".." segment. Only some routers resolve these, so the library cannot tell
+ * which options apply. For example, "/orders/../login" matches the pattern for orders, but could reach a login handler
+ * that must not take part in transactions.
  */
 export function hasDotSegment(path: string): boolean {
   return path.split(/[/\\]|%2f|%5c/i).some((segment) => /^(\.|%2e){1,2}$/i.test(segment));

@@ -12,8 +12,8 @@
 //    so no database notices the conflict.
 //
 // To close the gap, a service adds the flag `serializable` to its response header only if all its reads will be
-// validated. The flag is called the "confirmation". A request that receives a response without it can no longer commit.
-// This also catches responses from gateways, and from libraries that do not support serializable transactions.
+// validated. The flag is called the "confirmation". If A calls B and B's response lacks it, A's work can no longer
+// commit. This also catches responses from gateways, and from libraries that do not support serializable transactions.
 //
 // See rule L17 in docs/design/serializable.md.
 
@@ -28,9 +28,9 @@ import type { Route } from "./route.js";
  * if it was missing or invalid. `source` describes the call for the error message.
  */
 export function checkConfirmation(sender: Sender, { response, receipts }: Answer<unknown>, source: string): void {
-  // The header reports writes if it contains receipts, or if it contains tickets for holds and is not marked read-only.
-  // A service never reports writes with an error status, so that combination means that a gateway changed the status.
-  // The library discards the work of a failed call, so the service's confirmation no longer counts.
+  // The library discards the work of a failed call, which voids any confirmation that came with writes. A service never
+  // reports writes with an error status, but a gateway may have changed the status. The header reports writes if it
+  // contains receipts, or if it contains tickets (tokens that identify holds) and is not marked read-only.
   const hasWrites = receipts && (receipts.words[0] !== "none" || (receipts.tickets.size > 0 && !receipts.readOnly));
   const workIsDiscarded = response.status >= 400 && hasWrites;
   if (receipts?.serializable && !workIsDiscarded) return;

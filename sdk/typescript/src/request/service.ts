@@ -102,8 +102,8 @@ export class Service {
 
   /**
    * Decides how to handle a request. Call this for every request, including OPTIONS requests and those without a
-   * transaction, and await the result. The result is a promise only if the run uses holds, because the calls in a hold
-   * are served one at a time.
+   * transaction, and await the result. The result is a promise only if the run uses holds, where a request may have to
+   * wait for the previous call to finish.
    *
    * Afterwards, remove `TRANSACTION_HEADER` from the request. If a handler forwarded it along with the other headers,
    * the next service would prepare work that is never committed.
@@ -128,11 +128,12 @@ export class Service {
 
   /**
    * Returns the reply to a request that ends one of this service's holds or belongs to another replica, and undefined
-   * for any other request. `receive` handles these requests too. However, if CORS or authentication middleware runs
-   * before `receive`, it would respond to them first. In that case, call this method ahead of that middleware.
+   * for any other request. `receive` handles these requests too. However, CORS or authentication middleware that runs
+   * before `receive` could answer them first, so call this method ahead of any such middleware.
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
-    // Tickets have the form NAME@HOLDER.STEP. This quick test spares other requests a second signature check.
+    // Tickets have the form NAME@HOLDER.STEP. Skip headers without an "@", to avoid verifying every signature both here
+    // and in `receive`.
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
     const verified = hasTickets && this.#verify(head, this.#routeOf(head));
     return verified && "call" in verified && verified.ticket ? this.#replyWithoutHandler(verified) : undefined;
@@ -195,8 +196,9 @@ export class Service {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
 
-    // The run may continue after the drop, and base a write on what the hold read. The reply therefore lists the
-    // databases in which such a write could lose an update. If that list is unavailable, the run must fail.
+    // The run may continue after the drop, and write a value based on what the hold read. The rollback ends any
+    // protection that those reads had against lost updates, so the reply lists the affected databases. If they cannot
+    // be determined, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
       const reason = "the hold has ended, but its reads are unknown";
@@ -227,7 +229,8 @@ export class Service {
         );
       }
 
-      // The ticket's hold has ended, for example after a timeout. A new hold would silently lack the earlier work.
+      // Fail if the ticket's hold has ended, for example after a timeout. Starting a new hold would silently lose the
+      // work of the earlier calls.
       if (ticket && !found) throw request.failures.failConflict("lost-hold");
 
       await request.enterHold(found ?? new Hold(holder, request.name, request.remaining), ticket);
@@ -283,8 +286,8 @@ function joinTest(run: Request, head: RequestHead, route: Route): IncomingReques
 
 /** Handles a request that has no transaction header, or whose route ignores the header. */
 function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
-  // An outer middleware has already joined this request and hidden its header. Treating the request as ordinary would
-  // let the handler commit outside the transaction.
+  // If the middleware is installed twice, the outer instance has already joined the transaction and removed the header.
+  // Treating the request as ordinary would let the handler commit outside the transaction.
   const outer = current();
   if (outer?.role === "service" && !outer.ended) {
     return answered(reply(500, outer.failures.fail("rollback-only", INSTALLED_TWICE).message));

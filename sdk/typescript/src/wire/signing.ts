@@ -27,8 +27,8 @@ export interface RunParameters {
   /** The caller has asked for a transaction that is serializable across databases (L17). */
   serializable?: boolean;
   /**
-   * Present if services should keep their database transactions open between calls (holds). It contains a token for
-   * each hold so far, and is empty on the first call.
+   * Present if services should keep their database transactions open between calls (holds). It contains one ticket (a
+   * token that identifies a hold) for each hold begun so far, and is empty on the first call.
    */
   tickets?: Tickets;
   /** Set only in the request that ends a hold. */
@@ -49,7 +49,10 @@ export interface CallSignature {
   signature: string;
 }
 
-/** Validates and returns the `signingKeys` option, or else the keys from the environment. The list may be empty. */
+/**
+ * Validates and returns the keys in the `signingKeys` option or, if it is unset, in the environment. The list may be
+ * empty.
+ */
 export function loadSigningKeys(option?: readonly string[]): readonly string[] {
   const variable = process.env.CONCORDAT_SIGNING_KEYS?.trim();
   const keys = option ?? (variable ? variable.split(",").map((key) => key.trim()) : []);
@@ -123,7 +126,7 @@ export function verifyRequest(
   if (!parameters)
     return { refusal: "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries" };
 
-  // Also reject an expiry that is further in the future than the maximum timeout and clock skew allow.
+  // Reject a header that has expired, or that expires later than the maximum timeout and clock skew allow.
   const validFor = parameters.expires + CLOCK_SKEW - now;
   if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
     return {

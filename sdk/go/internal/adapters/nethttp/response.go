@@ -18,6 +18,9 @@ import (
 // A service returns its receipts in a response header, but the receipts exist only once the handler has finished and
 // its work is prepared. The middleware therefore gives the handler a ResponseWriter that buffers the response. If the
 // prepare fails, the middleware can still replace a successful response with an error.
+//
+// In gin and Echo, a handler can fail without writing an error status. Concordat has an adapter for each framework,
+// which reports those failures to the middleware.
 
 // maxBuffered is the maximum number of response bytes that the middleware buffers.
 const maxBuffered = 1 << 20
@@ -48,7 +51,7 @@ type bufferedResponse struct {
 	body   []byte
 	err    error // the error that replaced the response, or nil
 
-	cancelLog func() bool // cancels the deferred logging of an error that could not be sent; may be nil
+	cancelLog func() bool // cancels the error logging that finishImplicitly schedules; may be nil
 }
 
 // WriteHeader normally just records the status and headers. Outer middleware can keep using this writer after our
@@ -69,9 +72,9 @@ func (b *bufferedResponse) WriteHeader(status int) {
 		b.status = status
 		b.header = b.Header().Clone()
 
-		// Before trusting a successful status, check for gin or Echo running without its adapter, which could hide a
-		// handler's failure. Statuses 301, 307 and 308 are exempt, because routers send them before the adapter or any
-		// other middleware has run.
+		// A successful status cannot be trusted if gin or Echo is running without its adapter. Skip this check for 301,
+		// 307 and 308: routers send those redirects before any of their middleware runs, so the adapter would appear to
+		// be missing even if it is installed.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 		b.adapterMissing = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
@@ -96,7 +99,7 @@ func (b *bufferedResponse) Flush() { _ = b.FlushError() }
 // FlushError prepares the work and sends the response so far, because the header cannot be held back any longer.
 func (b *bufferedResponse) FlushError() error {
 	b.WriteHeader(http.StatusOK)
-	// A gRPC server flushes before it sets the status in a trailer, so success is not known yet.
+	// A gRPC server flushes before it sets the status in a trailer, so the call may still fail. Keep buffering.
 	if b.state == buffering && strings.HasPrefix(b.header.Get("Content-Type"), "application/grpc") {
 		return nil
 	}
@@ -132,7 +135,7 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 	switch {
 	case b.outcome.failed.Load():
 		// The handler failed, so roll back. If it had already written a successful status, the caller would assume that
-		// the work will commit, so Withdraw fails the whole run unless there was nothing to commit.
+		// the work will commit. In that case, Withdraw fails the whole run, unless there was nothing to commit.
 		if answer := b.incoming.Finish(http.StatusInternalServerError); status >= http.StatusBadRequest {
 			return answer
 		}
@@ -150,7 +153,7 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 
 // finishImplicitly ends a request whose handler wrote nothing. In net/http, that implies status 200. In Echo, however,
 // the handler may have returned an error that is rendered after the middleware returns. The work is therefore prepared
-// without writing a status. If a status follows, WriteHeader rolls that work back.
+// without writing a status. If Echo later writes a status, WriteHeader rolls that work back.
 func (b *bufferedResponse) finishImplicitly() {
 	answer := b.answer(http.StatusOK)
 	if answer.Err != nil && !insideEcho(b.ResponseWriter) {
@@ -160,9 +163,9 @@ func (b *bufferedResponse) finishImplicitly() {
 	}
 
 	if err := answer.Err; err != nil {
-		// The work cannot commit, but writing that error now would mask an error that the handler returned to Echo.
-		// Report the failure only in the receipts header, and log it when the request ends, unless Echo has sent a
-		// response of its own by then.
+		// The work cannot commit, but writing an error response now would mask any error that the handler returned to
+		// Echo. Report the failure only in the receipts header, and log it when the request ends, unless Echo has sent
+		// a response of its own by then.
 		answer = b.incoming.Withdraw(http.StatusOK)
 		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
@@ -170,7 +173,8 @@ func (b *bufferedResponse) finishImplicitly() {
 	b.state = implicit
 }
 
-// insideEcho recognizes Echo's Response by its hook methods. The result affects only which error the caller receives.
+// insideEcho reports whether w is or wraps Echo's Response, which it recognizes by the Before and After methods. A
+// wrong guess can change which error finishImplicitly reports, but not whether the work commits.
 func insideEcho(w http.ResponseWriter) bool {
 	switch w := w.(type) {
 	case interface {
@@ -209,7 +213,7 @@ func (b *bufferedResponse) send(answer request.Answer) {
 	setReceipts(header, answer.Receipts)
 	for name, values := range later {
 		if strings.HasPrefix(name, http.TrailerPrefix) {
-			// HTTP/1.1 must know about trailers before it chooses the transfer encoding.
+			// Over HTTP/1.1, trailers require chunked encoding, so net/http must see them before it sends the header.
 			header[name] = values
 		}
 	}
@@ -227,7 +231,7 @@ func (b *bufferedResponse) send(answer request.Answer) {
 	}
 }
 
-// close releases the request. It also runs after a panic, to which an outer middleware may then respond.
+// close releases the request. It runs even if the handler panics.
 func (b *bufferedResponse) close() {
 	b.incoming.Close()
 	if b.state != buffering {
@@ -238,9 +242,10 @@ func (b *bufferedResponse) close() {
 	b.state = passing
 	b.status = 0
 
-	// That middleware could respond with status 200. A receipts header of "none" would then tell the caller that the
-	// call succeeded with nothing to commit, so send the header only if it reports that the run has failed. Without the
-	// header, the caller treats an error status as a failed call, and fails the run on a successful status.
+	// The recovery middleware could respond with status 200. Combined with a receipts header of "none", that would tell
+	// the caller that the call succeeded with nothing to commit. Send the header only if it reports that the run has
+	// failed. Omitting it is safe: the caller treats an error status as a failed call, and fails the run if a
+	// successful response lacks the header.
 	b.Header().Del(wire.ReceiptsName)
 	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.incoming.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {

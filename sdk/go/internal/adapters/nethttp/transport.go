@@ -21,7 +21,7 @@ import (
 
 // Transport propagates the run in a request's context to services. See concordat.Transport.
 func Transport(base http.RoundTripper) http.RoundTripper {
-	request.HasWrapped.Store(true) // tells the setup check that this process uses the library for its calls
+	request.HasWrapped.Store(true) // read by the check that detects a process with no wrapped pool or client
 	return &transport{base}
 }
 
@@ -43,8 +43,9 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
 	call := request.Call{Method: req.Method, Host: req.URL.Host, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
 
-	// If this request follows redirects, walk back to the original request and collect the receipts along the way. The
-	// application sees the chain as one call, so if this request fails, the earlier work must not commit either.
+	// If this request results from a redirect, walk back to the original request and collect the receipts along the
+	// way. The application sees the chain as one call, so if this request fails, the work done by the earlier requests
+	// must not commit.
 	first := req
 	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {
 		call.Redirects = append(call.Redirects, first.Response.Header[wire.ReceiptsName]...)
@@ -62,8 +63,8 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 
-	// The receipts have been accepted, so the service's work will commit with the run. Watch for errors in reading the
-	// body, which would make the application believe that the call had failed.
+	// The receipts have been accepted, so the service's work will commit with the run. If reading the body then fails,
+	// the application will believe that the call failed, so the library must be told about the error.
 	if c.err == nil && request.InTransaction(req.Context()) {
 		watchBody(req.Context(), call, c.resp)
 	}
@@ -111,8 +112,8 @@ func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
 
 	c.resp, c.err = c.next.RoundTrip(req)
 
-	// After a redirect, the next request finds its predecessors through resp.Request. Set it, because the base
-	// transport may have left it nil, or rewritten the URL for service discovery.
+	// When the client follows a redirect, RoundTrip walks back to the earlier requests through resp.Request. Set that
+	// field here, because the base transport may have left it nil, or rewritten the URL for service discovery.
 	if redirects := c.resp != nil && c.resp.StatusCode/100 == 3; redirects && request.InTransaction(ctx) {
 		c.resp.Request = req
 	}

@@ -20,8 +20,8 @@ import (
 type conn struct {
 	*connector
 
-	// loans counts how many times database/sql has returned this conn to its pool, so it identifies the current
-	// checkout. A prepared statement uses it to tell whether it was prepared during this checkout or an earlier one.
+	// loans numbers this conn's checkouts. A checkout lasts from when database/sql hands the conn out until it takes it
+	// back. A prepared statement uses it to tell whether it was prepared during this checkout or an earlier one.
 	loans int
 
 	// The state of the current checkout for work outside a run.
@@ -38,8 +38,8 @@ type conn struct {
 	byText    bool             // whether that transaction began with the SQL text BEGIN instead of BeginTx
 }
 
-// route returns the request that a statement belongs to, or nil. Within a transaction, the request was fixed by BeginTx
-// and does not depend on ctx.
+// route returns the request that a statement belongs to, or nil. While a local transaction is open, the request is the
+// one in which that transaction began, regardless of ctx.
 func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	switch {
 	case c.savepoint != nil:
@@ -66,9 +66,9 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		return c.request, nil
 	}
 
-	// Once a statement has been marked as outside work, accept later statements with unmarked contexts. One of them may
-	// be a deferred session reset, and rejecting it would return the connection to the pool with its tenant or lock
-	// still set.
+	// A statement whose context comes from neither a run nor concordat.Outside may be rejected, because the application
+	// may have passed the wrong context. Accept it if this checkout has already done outside work: it may be a deferred
+	// cleanup such as RESET ROLE, without which the pool's next user would inherit the role.
 	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
 	case request.From(ctx) != nil: // a run's context is always checked below
@@ -134,7 +134,8 @@ func (c *conn) giveBack(discard bool) {
 }
 
 // IsValid is called whenever database/sql puts the conn back in its pool, so it serves as the signal that the checkout
-// has ended. It also checks periodically whether pool limits were set on the wrapper by mistake.
+// has ended. It also checks periodically whether the application has set limits such as SetMaxOpenConns on the wrapper,
+// where they do not apply to the real connections.
 func (c *conn) IsValid() bool {
 	c.putBack(false)
 	if c.loans%checkInterval == 1 {
@@ -316,9 +317,9 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 			on := statement.Conn.(*session)
 			var prepared *sql.Stmt
 
-			// Prepare the statement on the real connection only if the application prepared it during this checkout and
-			// a transaction is open. It is then likely to be executed repeatedly, and lib/pq's COPY requires a prepared
-			// statement.
+			// Inside a run, a prepared statement is normally sent as SQL text. The exception is a statement that was
+			// prepared during this checkout and runs in a local transaction, as with Tx.Prepare. It is likely to be
+			// executed repeatedly, or may be a lib/pq COPY, which works only as a prepared statement.
 			if s != nil && c.savepoint != nil && s.loan == c.loans {
 				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
 					return err

@@ -20,10 +20,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Wrap returns a pool whose statements take part in the run that their context carries. It calls configure to set the
-// options, and panics if an option is invalid or the driver is unsupported.
+// Wrap returns a pool that executes each statement as part of the run in the statement's context. It calls configure to
+// set the options, and panics if an option is invalid or the driver is unsupported.
 func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
-	request.HasWrapped.Store(true) // tells the setup check that this process uses the library for its databases
+	request.HasWrapped.Store(true) // a service that wraps no pool or client is reported as misconfigured
 
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
 	c.pool.Key = db
@@ -31,7 +31,8 @@ func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }
 	c.pool.Open = func() int { return db.Stats().OpenConnections }
 
-	// pgx and lib/pq are known to expose SQLSTATEs in their errors. Other drivers are tested on first use.
+	// The library recognizes conflicts by their SQLSTATE. pgx and lib/pq are known to expose it in their errors, and
+	// other drivers are tested on first use.
 	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
 
 	configure(&c.pool)

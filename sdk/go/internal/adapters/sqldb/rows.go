@@ -20,7 +20,7 @@ type rows struct {
 	mu        sync.Mutex
 	live      *sql.Rows          // the real rows, positioned at the last entry of sets; nil once closed
 	statement *localtx.Statement // receives the query's final result; nil outside a run
-	sets      []*resultSet       // the application's current result set, followed by any read ahead
+	sets      []*resultSet       // the application's current result set, followed by any buffered sets
 	err       error              // the error to report after the last result set
 	into      []any              // the destinations for Scan, reused between rows
 }
@@ -49,7 +49,7 @@ func (r *rows) addResultSet() {
 }
 
 // read reads the next row of live. At the end of a result set, it moves to the next set or closes live, and returns
-// false. seen is true if the application itself is reading, and false while buffering.
+// false. seen says whether the application will see an error from this read; it is false while buffering.
 func (r *rows) read(row []driver.Value, seen bool) bool {
 	set := r.sets[len(r.sets)-1]
 	if r.live.Next() {
@@ -125,7 +125,7 @@ func (r *rows) Next(row []driver.Value) error {
 	return r.endWith(set.err)
 }
 
-// endWith returns what the application gets when there is no more to read: err, or io.EOF if that is nil.
+// endWith returns err and marks it as seen by the application. If err is nil, it returns io.EOF.
 func (r *rows) endWith(err error) error {
 	if err != nil && r.statement != nil {
 		r.statement.MarkSeen()
@@ -133,7 +133,8 @@ func (r *rows) endWith(err error) error {
 	return cmp.Or(err, io.EOF)
 }
 
-// HasNextResultSet also returns true if an error is pending, so that NextResultSet gets to report it.
+// HasNextResultSet reports whether another result set may follow. It also returns true if an error is pending, so that
+// database/sql calls NextResultSet and receives the error.
 func (r *rows) HasNextResultSet() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -15,7 +15,8 @@ import (
 func (a *analysis) set(ts tokens) {
 	local := false
 
-	// LOCAL or SESSION is the scope, except in SET SESSION AUTHORIZATION and in a name such as session.user_id.
+	// A leading LOCAL or SESSION specifies the scope, except in SET SESSION AUTHORIZATION and in a name such as
+	// session.user_id.
 	if hasScope := ts.at(0).is("local", "session") && !ts.at(1).is("authorization", "."); hasScope {
 		local = ts[0].is("local")
 		ts = ts[1:]
@@ -47,7 +48,8 @@ func (a *analysis) set(ts tokens) {
 	a.setting(name, local)
 }
 
-// isolation extracts the isolation level from any form of SET.
+// isolation records the isolation level that a SET statement specifies, either with ISOLATION LEVEL or by assigning to
+// a setting such as transaction_isolation.
 func (a *analysis) isolation(ts tokens) {
 	for i, t := range ts {
 		switch value := ts.at(i + 2); { // the token after "=" or TO

@@ -19,7 +19,7 @@ type SQL struct {
 
 // Traits describes the effects that are visible in the text of one or more statements.
 type Traits struct {
-	Control     bool // begins or ends a transaction, or resets session state that protects the branch
+	Control     bool // begins or ends a transaction, or resets session state that the library relies on
 	Notify      bool // uses PostgreSQL's notifications
 	SessionLock bool // takes a session lock that cannot be kept until the global commit
 	Read        bool // is a query
@@ -35,10 +35,10 @@ type Traits struct {
 
 	// The PostgreSQL settings changed for the transaction and for the session. The names are safe in SQL literals.
 	LocalSettings, SessionSettings []string
-	UnknownSetting                 bool // may change a local setting whose name or scope is computed
-	UnknownSessionSetting          bool // changes a session setting whose name is computed
+	UnknownSetting                 bool // may change a local setting whose name or scope is not a constant
+	UnknownSessionSetting          bool // changes a session setting whose name is not a constant
 
-	Isolation  string // the level that SET gives the transaction or the session
+	Isolation  string // the isolation level chosen by a SET statement, for the transaction or the session
 	Savepoints []Savepoint
 }
 
@@ -71,15 +71,15 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 		}
 	}
 
-	// The library can save a setting's value before or after a batch, but not in the middle. If one batch runs SET and
-	// then SET LOCAL on the same setting, the value to restore after the transaction exists only between those two
-	// statements, so it cannot be saved.
+	// To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value, which it
+	// cannot do in the middle of a batch. If one batch runs SET and then SET LOCAL on the same setting, that value is
+	// visible only between the two statements, so report the setting as unknown.
 	for _, name := range a.LocalSettings {
 		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}
 
-	// Likewise, if one batch takes and releases an advisory lock, the library has no chance to extend the lock until
-	// the global commit.
+	// An advisory lock must last until the global commit, so the library extends it before the application releases it.
+	// That is impossible if one batch both takes and releases the lock.
 	a.SessionLock = a.SessionLock || a.AdvisoryLock && a.AdvisoryUnlock
 
 	a.PlainRead = onlyPlainReads && a.Read && !a.hasEffect()
@@ -138,7 +138,7 @@ func (a *analysis) command(ts tokens) {
 	case verb.is("rollback") && (second.is("to") || ts.at(2).is("to")):
 		a.savepoint(RollbackTo, ts)
 	case verb.is("commit", "rollback"), verb.is("begin") && !second.is("not"), verb.is("start", "prepare") && second.is("transaction"):
-		a.Control = true // the exception above is MariaDB's BEGIN NOT ATOMIC, which only starts a block
+		a.Control = true // MariaDB's BEGIN NOT ATOMIC is excluded, because it starts a block, not a transaction
 	case verb.is("set") && second.is("transaction"):
 		a.Write = true
 	default:

@@ -53,7 +53,7 @@ func (ts tokens) at(i int) token {
 
 func (ts tokens) from(i int) tokens { return ts[min(i, len(ts)):] }
 
-// cut removes a sequence of keywords from the start, and reports whether it was there.
+// cut removes the given keywords from the start of ts if they all match, and reports whether they did.
 func (ts *tokens) cut(keywords ...string) bool {
 	for i, keyword := range keywords {
 		if !ts.at(i).is(keyword) {
@@ -158,7 +158,7 @@ func inWord(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || isDigit(c) || c == '_' || c > 127
 }
 
-// statements splits at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
+// statements splits ts at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
 func (ts tokens) statements() (result []tokens) {
 	start := 0
 	depth := 0 // the number of open BEGIN ATOMIC and CASE constructs, both of which close with END

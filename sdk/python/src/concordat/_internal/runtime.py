@@ -38,8 +38,8 @@ _tasks: set[asyncio.Task[Any]] = set()  # the loop keeps only weak references
 def _executor(process: int) -> ThreadPoolExecutor:
     """Return the thread pool for a process id. Each process needs its own, because threads do not survive a fork.
 
-    The work submitted here releases connections and locks. In the event loop's default executor, it could be queued
-    behind work that is waiting for those same resources. Threads are started on demand.
+    The work submitted here releases connections and locks. The event loop's default executor is unsuitable, because
+    this work could be queued behind jobs that are waiting for those same resources. Threads are started on demand.
     """
     return ThreadPoolExecutor(max_workers=4096, thread_name_prefix="concordat")
 
@@ -143,7 +143,7 @@ class Threads:
         return await step
 
     async def wait(self, step: Step[T], seconds: float) -> T | None:
-        """Return the coroutine's result. After ``seconds``, return None and let it continue in the background."""
+        """Wait at most ``seconds`` for a coroutine's result. On timeout, return None and leave it running."""
         results: list[T] = []
         run = contextvars.copy_context().run
         thread = threading.Thread(target=lambda: results.append(run(drive, step)), name="concordat", daemon=True)
@@ -191,7 +191,7 @@ class Asyncio:
         return await self.block(lambda: drive(Threads().delegate(other, step)))
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:
-        # asyncio.wait_for can lose a cancellation before Python 3.12, and the run would then commit.
+        # Avoid asyncio.wait_for: before Python 3.12 it can swallow a cancellation, letting a cancelled run commit.
         task = asyncio.ensure_future(function())
         try:
             done, _ = await asyncio.wait([task], timeout=timeout)

@@ -135,7 +135,7 @@ export function instrumentMysql2(module: object): void {
   const { Connection, Pool } = module as { Connection?: ConnectionClass; Pool?: { prototype: object } };
   if (!Connection?.createQuery || !Pool) throw unsupportedVersion("mysql2");
 
-  // This base class is the only one shared by pooled connections and mysql2/promise connections.
+  // Patch the base class of Connection, so that pooled and mysql2/promise connections are covered too.
   const base = Object.getPrototypeOf(Connection.prototype);
   if (!base.query || !isCommand(commandOf(Connection, ["SELECT 1"]))) throw unsupportedVersion("mysql2");
   if (!markWrapped(base)) return;
@@ -146,7 +146,8 @@ export function instrumentMysql2(module: object): void {
     refuseEscapes(base, method, "mysql", (error, args) => deliver(Promise.reject(error), commandOf(Connection, args)));
   }
 
-  // pool.query() passes its callback inside a Command, where `keepContext` does not see it.
+  // `keepContext` binds callback arguments to the async context. pool.query() passes its callback inside a Command
+  // instead, so bind that callback here.
   const { query } = base;
   base.query = function (this: unknown, ...args: unknown[]) {
     if (isCommand(args[0]) && args[0].onResult) args[0].onResult = bind(args[0].onResult);

@@ -38,11 +38,11 @@ export interface Driver<Connection extends EventEmitter> extends Pick<Pool<Conne
 /** Hooks to call before a pool's own methods. */
 export interface JoinedPool<Connection> {
   /**
-   * Returns a proxy for the connection of the request's branch. Outside a transaction, returns undefined, and you
-   * should use the pool as usual. Rejects if the request has ended, or if the pool is strict and the context was lost.
+   * Returns a proxy for the connection of the request's branch. Returns undefined outside a transaction; in that case,
+   * use the pool as usual. Rejects if the request has ended, or if the pool is strict and the context was lost.
    */
   acquire(): Promise<Connection> | undefined;
-  /** Releases a proxy connection; with `discard`, as if it were closed. Returns false for any other connection. */
+  /** Releases a proxy connection, or emulates closing it if `discard` is set. Returns false if it is not a proxy. */
   release(connection: Connection, discard?: boolean): boolean;
   /**
    * Await this before closing the pool. It rolls back any transactions that are being held open between calls on the
@@ -66,8 +66,9 @@ export function join<Connection extends EventEmitter>(
 
   application.hasWrapped = true;
 
-  // The real pool, as branches use it. Its methods run with an empty async context, because a socket opened by them
-  // would otherwise keep this request's context for good. `slots` limits how many connections holds may occupy.
+  // The interface through which branches use the real pool. Its methods run with an empty async context, because any
+  // socket that they open would otherwise retain the current request's context permanently. `slots` limits how many
+  // connections holds may occupy.
   const source: Pool<Connection> & LimitedPool = {
     ...driver,
     participant,
@@ -148,8 +149,8 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
 }
 
 /**
- * Throws if the application has overridden a pool method. A branch calls the underlying method only once, so
- * per-checkout logic, such as choosing a tenant, must be added after the pool is wrapped.
+ * Throws if the application has overridden a pool method. The override would run only once per branch, rather than at
+ * every checkout. Per-checkout logic, such as choosing a tenant, must therefore be added after the pool is wrapped.
  */
 export function checkNotReplaced(pool: object, method: string): void {
   if (!Object.hasOwn(pool, method)) return;

@@ -46,8 +46,8 @@ const SETTING_ALIASES = {
 const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
 
 /**
- * Classifies a SQL string, which may contain several commands, by its text. The result can make the library more
- * cautious, but never proves that a statement is harmless: `SELECT debit(1)` looks like a read, but writes.
+ * Classifies a SQL string, which may contain several commands, by its text. The text can show that a statement has side
+ * effects, but cannot rule them out: `SELECT debit(1)` looks like a read, but writes.
  */
 export class Statement {
   readonly traits = new Set<Trait>();
@@ -150,7 +150,8 @@ export class Statement {
     if (/^(notify|listen|unlisten) /.test(start)) this.traits.add("notify");
     if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
 
-    // The word after SET is not a scope in SET SESSION AUTHORIZATION, or in a dotted name such as local.tenant.
+    // LOCAL or SESSION after SET normally gives the scope. The exceptions are SET SESSION AUTHORIZATION and dotted
+    // setting names, as in SET local.tenant.
     const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
     const name = settingName(tokens.slice(scope ? 2 : 1));
     for (const each of name === "characteristics" ? CHARACTERISTICS : [name]) this.#addSetting(each, scope === "local");
@@ -164,7 +165,8 @@ export class Statement {
     if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
     if (name !== "set_config") return;
 
-    // The call is set_config(name, value, is_local). If its scope is not a constant, assume both scopes.
+    // The call is set_config(name, value, is_local). If the value of is_local is unknown, treat the change as both
+    // transaction-local and session-level.
     const [setting = "", , isLocal = ""] = argumentsAt(tokens, open).map((argument) => this.#constant(argument));
     if (/^(t|true|on|y|yes|1)$/.test(isLocal)) {
       this.#addSetting(setting, true);
@@ -185,7 +187,7 @@ export class Statement {
   }
 
   #addSetting(name: string, isLocal: boolean): void {
-    // These names are embedded in SQL literals, and a parameter may contain untrusted input.
+    // Prevent SQL injection: the name may come from a query parameter, and the library later embeds it in SQL.
     const safeName = /^[a-z0-9_.$]+$/.test(name) ? name : UNKNOWN_SETTING;
     (isLocal ? this.localSettings : this.sessionSettings).push(safeName);
 

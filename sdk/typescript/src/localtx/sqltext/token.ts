@@ -5,7 +5,7 @@ import type { Syntax } from "../../branch/dialect.js";
 export interface Token {
   /** A `word` is a keyword, a number or an unquoted identifier. A `name` is a quoted identifier. */
   kind: "word" | "name" | "string" | "parameter" | "symbol";
-  /** Words are lowercased, and names and strings are unquoted. For a parameter, this is its number. */
+  /** A word in lower case, a name or string without its quotes, a parameter's number, or the symbol itself. */
   text: string;
 }
 

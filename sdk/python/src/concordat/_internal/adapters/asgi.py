@@ -33,7 +33,9 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 
 
 class Middleware:
-    """ASGI middleware that lets the configured routes join their callers' transactions. Other routes reject them.
+    """ASGI middleware that runs requests to the configured routes in their callers' transactions.
+
+    Other routes reject requests that carry a transaction.
 
     In a transaction, the response is buffered until the application returns, so the cleanup code of FastAPI
     dependencies is part of the transaction too. A response that exceeds 1 MiB or has the type text/event-stream is sent
@@ -53,9 +55,9 @@ class Middleware:
         self._options = options
         self._is_configured = self._has_started = False
 
-        # Starlette constructs its middleware when the server first calls the application, for the lifespan protocol.
-        # The server would ignore an exception at that point and start anyway. If an event loop is running, suppress the
-        # error for now: ``_start`` will hit it again, and report it as a failed startup.
+        # Starlette constructs its middleware on the event loop, during lifespan startup. A server takes an exception at
+        # that point to mean that the lifespan protocol is unsupported, and starts anyway. If an event loop is running,
+        # therefore, suppress the error: ``_start`` will raise it again, and ``_lifespan`` will report a failed startup.
         try:
             self._configure()
         except Exception:
@@ -115,7 +117,8 @@ class Middleware:
 
     def _obstacle(self, scope: Message) -> str:
         """Return an explanation if the order of Starlette's middleware prevents holds, or "" otherwise."""
-        # Holds require this middleware to be the outermost one, which is the first entry in ``user_middleware``.
+        # This middleware must be the outermost one (first in ``user_middleware``), or another could reject the OPTIONS
+        # request that ends a hold.
         inner = [entry.cls for entry in getattr(scope.get("app", self.app), "user_middleware", ())][1:]
         if type(self) not in inner:
             return ""
@@ -181,7 +184,7 @@ class _Exchange:
 
     def __init__(self, request: IncomingRequest, scope: Message, receive: Receive, send: Send) -> None:
         self._scope = scope
-        # Servers close the connection after an exception, so tell the caller not to reuse it.
+        # Servers close the connection if the application raises. This header warns the caller not to reuse it.
         self._closing = [("Connection", "close")] if scope.get("http_version") == "1.1" else []
         self._request = request
         self._receive = receive

@@ -69,12 +69,12 @@ class Connection:
         # Called after each successful statement.
         self.on_statement: Callable[[Statement, CursorCall], None] | None = None
 
-        # As in psycopg, these apply to the next transaction.
+        # As in psycopg, these attributes apply to the next transaction.
         self.autocommit = autocommit
         self.isolation_level: object = None
         self.read_only = False
 
-        # In MariaDB and MySQL, SET TRANSACTION outside a transaction also applies to the next transaction.
+        # In MariaDB and MySQL, SET TRANSACTION outside a transaction sets the level of the next one.
         self._next_isolation: Isolation | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -102,7 +102,7 @@ class Connection:
             pass
 
     def lend_driver(self) -> None:
-        """Like ``lend``, for when the application is about to send SQL that the library cannot inspect.
+        """Call ``lend``, and record that the application is about to send SQL that the library cannot inspect.
 
         That SQL might change the session. If the branch stays open for another call (a hold), that call will fail
         rather than inherit unknown settings.
@@ -118,8 +118,8 @@ class Connection:
 
         ``is_used`` says whether the cursor has executed a statement.
         """
-        # Access through an unused cursor suggests that the application wants to send SQL itself. After a statement, it
-        # is usually just the ORM collecting the server's notices.
+        # Reading ``cursor.connection`` before the first statement suggests that the application wants to send SQL
+        # directly. After a statement, the reader is usually just the ORM, which is collecting the server's notices.
         if not is_used:
             self.lend()
         if self.request.hold:
@@ -186,9 +186,9 @@ class Connection:
         return self.autocommit and not self._transaction
 
     def statement(self, statement: Statement, autocommit: bool = False) -> AbstractContextManager[None]:
-        """Return a context manager in which the driver may run a statement. Raise if it is not allowed.
+        """Return a context manager in which the driver may run a statement. Raise if the statement is forbidden.
 
-        With ``autocommit``, the statement commits on its own, whatever the connection's mode.
+        With ``autocommit``, the statement runs in a local transaction of its own, whatever the connection's mode.
         """
         request = self.request
         request.state.check()
@@ -227,7 +227,8 @@ class Connection:
         transaction = self.begin()
         transaction.isolation = isolation or transaction.isolation
 
-        # The library applies the access mode at the first statement. Leave any later change to the database.
+        # The library applies READ ONLY or READ WRITE just before the transaction's first statement. A change after that
+        # point must be sent to the database.
         if access and transaction.last_statement:
             return False
         if access:
@@ -317,8 +318,8 @@ class Cursor:
 
         # In MariaDB and MySQL, a statement such as CALL can return several results, and the driver reads the remaining
         # ones on close. The ORM would swallow an error in one of those results, so the library must fail the run
-        # itself. Only blocking drivers take the lock, because SQLAlchemy may close an async cursor where waiting is
-        # impossible.
+        # itself. The branch's lock is taken only with blocking drivers, because SQLAlchemy may close an async cursor
+        # from code that cannot await.
         with branch.lock if branch.database.blocks else nullcontext():
             try:
                 self._cursor.close()

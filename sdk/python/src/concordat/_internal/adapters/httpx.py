@@ -1,4 +1,4 @@
-"""The adapter for httpx and httpx2, sync and async. Both have the same interface, so this module imports neither.
+"""The adapter for httpx and httpx2, sync and async. It relies on their common interface, and imports neither.
 
 The adapter wraps a client at two levels. ``send`` marks the start and end of one call by the application, including its
 redirects. The transport passes each HTTP request to OutgoingCall, which adds the transaction header and checks the
@@ -83,7 +83,7 @@ def _has_content(request: Any) -> bool:
 
 
 def _is_connect_error(error: Exception) -> bool:
-    """Match by class name, because httpx and httpx2 define separate exception classes."""
+    """Return whether connecting failed. Compare class names, because httpx and httpx2 have separate exceptions."""
     return type(error).__name__ in ("ConnectError", "ConnectTimeout")
 
 
@@ -117,8 +117,8 @@ class _WatchedStream:
     async def __aiter__(self) -> AsyncIterator[bytes]:
         chunks = aiter(self._stream)
         while True:
-            # Keep the yield outside the block. asyncio may cancel an abandoned generator at its yield, which must not
-            # count as a failed read.
+            # Keep the yield outside the with block. If the application stops iterating, asyncio may cancel this
+            # generator at the yield, and that cancellation must not count as a failed read.
             with self._call.reading_body():
                 chunk = await anext(chunks, None)
             if chunk is None:
@@ -204,7 +204,7 @@ class _Transport:
         return _watch_body(response, call)
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
-        """Build a new request, because the application may reuse the original outside the run."""
+        """Build the request to send. Leave the original unchanged, as the application may reuse it outside the run."""
         # Start with the empty OPTIONS request that ends a hold. For an application call, turn it into a copy of the
         # original request.
         sent = type(request)("OPTIONS", request.url)

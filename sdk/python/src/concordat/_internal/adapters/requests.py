@@ -1,9 +1,9 @@
 """The adapter for the ``requests`` HTTP client.
 
 In a transaction, a wrapped session passes every request to OutgoingCall, which adds the transaction header and collects
-the service's receipts from the response. If services keep their database transactions open between calls (*holds*), a
-request may have to be resent until it reaches the right replica, so its body is buffered. The same transport adapter
-later sends the OPTIONS request that ends the hold.
+the service's receipts from the response. A service may keep its database transaction open between calls (a *hold*).
+Later requests must then be resent until they reach the replica that has the hold, so their bodies are buffered. To end
+a hold, the library sends an OPTIONS request through the transport adapter that made the original call.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ SessionT = TypeVar("SessionT", bound=requests.Session)
 def wrap(session: SessionT) -> SessionT:
     """Make a session propagate the active transaction, and return the same session.
 
-    Its transport adapters keep working, including any that are mounted later. In a transaction, a call's timeouts are
-    capped at the run's remaining time, and calling a service that does not participate raises MissingReceiptError.
+    The session's transport adapters keep working, including any that are mounted later. In a transaction, a call's
+    timeouts are capped at the run's remaining time, and calling a service that does not participate raises
+    MissingReceiptError.
     """
     register_client()
     get_adapter, send = session.get_adapter, session.send
@@ -42,8 +43,8 @@ def wrap(session: SessionT) -> SessionT:
         # prepare work that is never committed. Inside a run, the adapter adds a fresh one.
         request.headers.pop(TRANSACTION_HEADER, None)
 
-        # requests follows a redirect by calling this method again, with allow_redirects=False. That nested request is
-        # part of the call in progress, so it must not start a new OutgoingCall.
+        # The requests package follows a redirect by calling this method again, with allow_redirects=False. That nested
+        # request is part of the call in progress, so it must not start a new OutgoingCall.
         outer = OutgoingCall.current()
         follows_redirect = outer and outer.redirected and options.get("allow_redirects") is False
         with OutgoingCall() if in_transaction() and not follows_redirect else nullcontext():
@@ -99,7 +100,7 @@ class _Adapter:
 def _watch_body(raw: Any, call: OutgoingCall) -> None:
     """Notify the call if reading a streamed body fails. ``raw`` is a urllib3 response or any file-like object.
 
-    The application then believes that the call failed, so the service's writes must not commit.
+    After a read error, the application believes that the call failed, so the service's writes must not commit.
     """
     for name in "read", "read1":
         if hasattr(raw, name):
@@ -117,8 +118,8 @@ def _watch_body(raw: Any, call: OutgoingCall) -> None:
 def _is_connect_error(error: Exception) -> bool:
     """Return whether no connection was established, so that the request is safe to resend.
 
-    requests raises ConnectionError for broken connections too, so only urllib3's underlying error distinguishes the two
-    cases.
+    The requests package raises ConnectionError both when it cannot connect and when an established connection breaks.
+    Only the underlying urllib3 error distinguishes the two cases.
     """
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return isinstance(reason, NewConnectionError | ConnectTimeoutError)

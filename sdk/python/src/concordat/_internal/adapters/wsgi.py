@@ -2,8 +2,8 @@
 
 The middleware runs the application in its caller's transaction. It buffers the response until the database work has
 been prepared, because the receipts for that work are sent in a response header. A caller may instead ask for a *hold*,
-which keeps the work open for further calls. Each hold reserves a server thread for those calls, so holds need the
-``threads`` option.
+which keeps the work open for further calls. Each hold reserves a server thread for those calls, so the application must
+declare the server's thread count in the ``threads`` option.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-# The environ key for the URL rule that Flask matched, which lets warnings be logged once per route.
+# The environ key for the URL rule that Flask matched, so that each warning is logged only once per route.
 _PATTERN = "concordat.pattern"
 
 StartResponse = Callable[..., Any]
@@ -38,11 +38,13 @@ class Middleware:
     """WSGI middleware that lets the configured routes join their callers' transactions.
 
     Other routes reject transactional requests. In a transaction, the response is buffered until it is complete. A
-    response that exceeds 1 MiB or has the type text/event-stream is sent earlier, and any database statement after that
-    point fails. On a normal exit, the process waits for pending ``after_commit`` callbacks and rolls back its holds.
+    response that exceeds 1 MiB or has the type text/event-stream is streamed instead. The request's database work ends
+    when streaming begins, so any later statement fails. On a normal exit, the process waits for pending
+    ``after_commit`` callbacks and rolls back its holds.
 
-    WSGI has no startup event, and commands such as ``flask db upgrade`` load the application without a signing key. A
-    missing key is therefore reported late: every request raises ValueError, whether or not it is in a transaction.
+    If the signing key is missing, every request raises ValueError, whether or not it is in a transaction. The key
+    cannot be checked earlier, because WSGI has no startup event, and commands such as ``flask db upgrade`` must be able
+    to load the application without a key.
 
     Args:
         app: The application to wrap. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app, routes=...)``.
@@ -80,8 +82,8 @@ class Middleware:
         if request:
             return _Exchange(request).run(self.app, environ, start_response)
 
-        # Mark an ordinary request as outside work. A strict pool rejects statements that are neither in a transaction
-        # nor marked in this way.
+        # Mark an ordinary request as outside work. Otherwise, a pool in strict mode would assume that the request's
+        # statements had escaped from a transaction, and reject them.
         with outside():
             body = self.app(environ, start_response)
         return _Body(body, outside) if _is_computed(body, environ) else body
@@ -164,7 +166,7 @@ class _Exchange:
         self._headers: list[tuple[str, str]] = []
         self._buffered: list[bytes] = []
         self._body = _Body((), request.context)
-        # True once buffering has ended, after which the application can no longer restart its response.
+        # True once buffering has ended, after which the application can no longer replace its response.
         self._started = False
 
     def run(self, app: Application, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
@@ -211,7 +213,7 @@ class _Exchange:
         return self._buffered.append
 
     def _buffer(self) -> None:
-        """Read the response until it ends or must be sent."""
+        """Read the response until it ends, exceeds the buffer limit, or turns out to be an event stream."""
         size = 0
         for chunk in self._body:
             self._buffered.append(chunk)

@@ -11,7 +11,8 @@ A *watched* branch belongs to a service that has callbacks waiting for the outco
 so the service polls the database to learn whether this branch committed.
 
 Comments below say that a statement *looks like* a write if its text suggests so. Only the database knows for sure,
-because even a SELECT can write through a stored function.
+because even a SELECT can write by calling one of the application's stored functions. The term *routine* is reserved for
+the procedures and functions that Concordat installs in the database.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ from .statement import Statement
 
 T = TypeVar("T")
 
-_SCHEMA_VERSION = 1  # the version of the stored routines that this library requires
-MARKER_LIFE = 60  # seconds after the timeout for which the database remembers that a watched branch committed
+_SCHEMA_VERSION = 1  # the version of Concordat's routines that this library requires
+MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
 
 
 class OnePhaseOutcome(enum.Enum):
@@ -74,8 +75,9 @@ class Branch(ABC):
     lease: Lease
     is_bound_to_thread = False  # if True, worker threads must not use the connection
 
-    # Capabilities that local transactions depend on. They are not part of Dialect, because none applies in test mode.
-    saves_settings = False  # the database provides the routines that undo a SET LOCAL
+    # Database properties that affect local transactions. They are declared here rather than in Dialect, because test
+    # mode uses the same dialect but none of these properties.
+    saves_settings = False  # Concordat's routines can undo a SET LOCAL when its local transaction commits
     # Consecutive simple SELECTs may share a savepoint, which saves round trips.
     shares_reads = False
     keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
@@ -117,8 +119,8 @@ class Branch(ABC):
         self.is_writer = False  # a statement of this or an earlier call looked like a write
         # True if a statement has changed the session's state, for example with SET.
         self.changed_session = False
-        # True if an administrator has listed settings that stored functions change, or if a statement changed a setting
-        # that must be restored.
+        # True if the branch must save and restore settings around local transactions. This is necessary once a
+        # statement changes a setting, or if an administrator has declared that the application's stored functions do.
         self.tracks_settings = False
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
@@ -133,7 +135,9 @@ class Branch(ABC):
         self.unrestorable_session = ""  # error text, set if a call has changed the session irreversibly
         self._steps: list[int] = []  # the steps that have an open savepoint on this connection
         self._in_call = False  # the current call has set its savepoint
-        # The current call rolled back a transaction that had only locked rows, for example by closing an ORM session.
+        # True if the current call rolled back a local transaction that locked rows but changed none, for example by
+        # closing an ORM session after SELECT FOR UPDATE. PostgreSQL then releases the locks, so a write in a later call
+        # could overwrite a concurrent update.
         self.rolled_back_locking_read = False
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
@@ -233,8 +237,8 @@ class Branch(ABC):
                 if self._failure:
                     self._failure.participant = self._participant_name()
 
-                # Do not reuse a held connection whose session was changed. Even if the application reset the setting,
-                # rolling back one of the calls may have undone that reset.
+                # Do not reuse a held connection whose session was changed. For example, if one call runs SET ROLE and
+                # the next runs RESET ROLE, rolling back the second call would leave the role set.
                 may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
                 if not self._broken and not may_leak and self._restore_connection():
                     self._give_back = self.lease.release
@@ -290,7 +294,7 @@ class Branch(ABC):
             raise self._lost()
 
     def _call_savepoint(self) -> list[str]:
-        """Return the SQL for the call's savepoint, which can undo the call if it fails or its response is lost."""
+        """Return the SQL that sets a savepoint, so that the call can be undone if it fails or its response is lost."""
         return [] if self.step is None else [f"SAVEPOINT concordat_call_{self.step}"]
 
     def _enter_call(self) -> None:
@@ -479,8 +483,9 @@ class Branch(ABC):
     def keep_settings(self, statement: Statement) -> None:
         """Tell the database that a statement changed session settings on purpose.
 
-        The change would otherwise be mistaken for a side effect of a stored function. This is needed even if the branch
-        does not track settings, because every prepare checks ``role`` and ``search_path``.
+        Concordat's routines would otherwise reject the change as a side effect of one of the application's stored
+        functions. This call is needed even if ``tracks_settings`` is False, because every prepare checks for unexpected
+        changes to ``role`` and ``search_path``.
         """
         return None
 
@@ -489,11 +494,11 @@ class Branch(ABC):
         return None
 
     def hide_settings(self) -> None:
-        """Hide the current local transaction's settings, such as its tenant or role, until the next rollback."""
+        """Suspend the local transaction's settings, such as its role, until a rollback to a savepoint restores them."""
         return None
 
     def suspend_settings(self) -> str:
-        """Like ``hide_settings``, but return the saved state to pass to ``resume_settings``."""
+        """Suspend the local transaction's settings, and return their values for ``resume_settings``."""
         return ""
 
     def resume_settings(self, suspended: str) -> None:
@@ -501,7 +506,7 @@ class Branch(ABC):
         return None
 
     def end_shared_reads(self) -> None:
-        """Make the next flush fail if a setting has changed. Called after releasing a savepoint shared by reads."""
+        """Queue a check for changed settings. Called after releasing a savepoint that several SELECTs shared."""
         return None
 
     def has_ever_written(self) -> bool:
@@ -581,7 +586,7 @@ class Branch(ABC):
 
     @contextmanager
     def _sending(self) -> Iterator[None]:
-        """Wrap one of the library's own statements. Fail the run if a stored routine rejects a lock or a setting."""
+        """Wrap the library's own SQL. Fail the run if a routine rejects the application's use of a lock or setting."""
         if self._broken:
             raise self._lost()
         try:
@@ -646,8 +651,8 @@ class Branch(ABC):
         if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
             return
 
-        # If the level prevents lost updates in this database, the routine returns the database's participant names,
-        # joined by "+".
+        # If the level prevents lost updates in this database, the ``protected_reads`` routine returns the database's
+        # participant names, joined by "+".
         argument = f"'{level.lower()}'" if level else "NULL"
         try:
             with self.breaking_on_error():
@@ -738,7 +743,8 @@ class Branch(ABC):
     def _abort_and_note_reads(self) -> None:
         """Roll back, and record whether the branch's reads rule out later writes (see ``note_protected_reads``).
 
-        That check queries the database. If the connection is lost, the query fails the run, which is the safe choice.
+        That check queries the database. If the connection is lost, the run fails, because a lost update could otherwise
+        go undetected.
         """
         try:
             self._abort()
@@ -753,7 +759,8 @@ class Branch(ABC):
         try:
             self._end_prepared("COMMIT" if commit else "ROLLBACK")
         except Exception as error:
-            # The database's agent may have got there first. In that case, check whether its commit has finished.
+            # The database's agent may have settled the branch first. In that case, check whether its commit has
+            # finished.
             if error_code(error) not in SETTLED_BY_AGENT:
                 raise
             return commit and self.query(self._outcome_query())[0][0] == "committed"

@@ -22,7 +22,8 @@ BranchStep = Callable[[Branch], None]
 async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: BranchStep) -> None:
     """Run ``step`` on every branch, wait for all of them, and then raise the first error, if any.
 
-    ``step`` must acquire the branch's lock, because a cancellation or a repeated signal can end the wait early.
+    A cancellation or a repeated signal can make this function exit while ``step`` is still running. ``step`` must
+    therefore hold the branch's lock, so that cleanup code cannot use the connection at the same time.
     """
     if len(branches) < 2 or any(branch.is_bound_to_thread for branch in branches):
         for branch in branches:
@@ -33,7 +34,7 @@ async def run_concurrently(runtime: Runtime, branches: Sequence[Branch], step: B
     if jobs := [_Job(branch, step) for branch in branches if branch.database.blocks]:
         waits.append(runtime.block(lambda: _share_with_workers(jobs)))
 
-    if len(waits) == 1:  # all drivers block, and there may be no event loop
+    if len(waits) == 1:  # only blocking drivers: avoid gather(), because there may be no event loop
         await waits[0]
     else:
         _raise_first(await asyncio.gather(*waits, return_exceptions=True))
@@ -89,8 +90,9 @@ class _Job:
     def run_unless_busy(self) -> None:
         """Run the job unless the branch is locked.
 
-        The request's own thread may be holding the lock, for example during an unfinished COPY, so that thread must run
-        the job.
+        The request's own thread may be holding the lock, for example during an unfinished COPY. A worker would then
+        wait for the lock while that thread waited for the worker. The lock is reentrant, so leaving the job to the
+        request's thread avoids this deadlock.
         """
         lock = cast("threading.RLock", self._branch.lock)
         if lock.acquire(blocking=False):

@@ -1,11 +1,11 @@
 """The dialect and the XA-based branch for MariaDB and MySQL.
 
-A branch runs between XA START and XA PREPARE. Concordat's stored procedures name it, and write the marker row that
-later proves that it committed. A read-only branch normally need not be prepared, but even a SELECT can write through a
-stored function. To detect such writes, this module compares the session's *write counters*, such as Handler_write,
-before and after the work.
+A branch runs between XA START and XA PREPARE. Concordat's stored procedures name the branch, and write the marker row
+that later proves that it committed. A read-only branch normally need not be prepared, but even a SELECT can write
+through one of the application's stored functions. To detect such writes, this module compares the session's *write
+counters*, such as Handler_write, before and after the work.
 
-Every query here sets its own row limit, which overrides the session's sql_select_limit.
+Every query here sets its own row limit, so that the session's sql_select_limit cannot suppress the result.
 
 Where the two products need different SQL, the queries use executable comments: only MariaDB runs /*M! ... */, and only
 MySQL runs /*!80000 ... */.
@@ -34,8 +34,8 @@ _COUNTERS = (
 )
 _READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1"
 
-# Returns "ON" if REPEATABLE READ prevents lost updates, which only MariaDB can do. MySQL gets a constant instead,
-# because SHOW VARIABLES would change its write counters.
+# Returns "ON" if REPEATABLE READ prevents lost updates, which is possible only in MariaDB. In MySQL, the query selects
+# a constant instead, because SHOW VARIABLES would change its write counters.
 _SNAPSHOT_ISOLATION = (
     "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
     " /*!80000 SELECT 'OFF' LIMIT 1 */"
@@ -48,7 +48,7 @@ class _MySQL(Dialect):
     destination = "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER() LIMIT 1"
 
     def session_level(self, lease: Lease, query: Query) -> Isolation | None:
-        # SHOW VARIABLES would fill a temporary table, which could increment MySQL's write counters.
+        # SHOW VARIABLES would write to a temporary table, which could increment MySQL's write counters.
         return parse_level(query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1")[0][0])
 
     def prevents_lost_updates(self, level: Isolation | None, query: Query) -> bool:
@@ -57,7 +57,7 @@ class _MySQL(Dialect):
         return super().prevents_lost_updates(level, query)
 
     def may_change_read_only(self, statement: Statement) -> bool:
-        return True  # the scanner does not report which variables a statement sets
+        return True  # the library's SQL scanner does not report which variables a statement sets
 
     def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
         return [f"SET TRANSACTION ISOLATION LEVEL {isolation}", "BEGIN"] if isolation else ["BEGIN"]
@@ -81,7 +81,8 @@ class MySQLBranch(Branch):
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
-        # If the branch is held, this makes the next call fail instead of inheriting the changed session.
+        # A change to the session cannot be undone. Record it, so that if the branch stays open in a hold, the next call
+        # fails instead of inheriting the change.
         if "session" in statement.traits:
             self.unrestorable_session = (
                 "MariaDB and MySQL cannot restore what SET or USE has changed: pass the value as a parameter, use one "
@@ -153,7 +154,7 @@ class MySQLBranch(Branch):
 
     def _end_call(self, wrote: bool) -> None:
         self._earlier_call_wrote |= wrote
-        self.defer(self._call("end_call()"))  # a routine or trigger may have set a user variable, such as a tenant
+        self.defer(self._call("end_call()"))  # reset any user variables set by the application's routines or triggers
 
     def hand_over(self, state: RunState, step: int | None) -> Branch:
         self._first_counters = self._counters = None
@@ -171,8 +172,9 @@ class MySQLBranch(Branch):
         self.is_open = True
 
         if self.step is not None or self.state.header.serializable:
-            # A branch that stays open between calls, or is serializable, must keep its read locks and snapshot. Without
-            # hold_branch, rolling back the application's first local transaction would release both.
+            # A branch that stays open between calls, or is serializable, must keep its read locks and snapshot. Rolling
+            # back to a savepoint releases both if the savepoint was set before any table was accessed, so hold_branch
+            # accesses a table first.
             with self.breaking_on_error():
                 self.query(self._call("hold_branch()"))
 
@@ -227,7 +229,7 @@ class MySQLBranch(Branch):
         self._succeeded = True
 
     def _refuse_session_locks(self) -> None:
-        """Fail if a trigger or a stored function has left a session lock behind."""
+        """Fail if one of the application's triggers or stored functions has left a session lock behind."""
         if not self.lease.borrowed:
             self.query(self._end_branch)
 
@@ -236,8 +238,8 @@ class MySQLBranch(Branch):
             return True
         self._refuse_session_locks()
 
-        # A rollback does not restore session variables. The application cannot have reset them either, because a failed
-        # run rejects all further statements.
+        # The connection cannot be reused if the application changed session variables. A rollback does not restore
+        # them, and neither can the application, because a failed run rejects all further statements.
         return not self.changed_session
 
     def _stop_statement(self) -> None:
@@ -253,8 +255,8 @@ class MySQLBranch(Branch):
         except Exception as error:
             if not self.receipt or error_code(error) != NEEDS_AUTOCOMMIT:
                 raise
-            self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then rejected the branch
-        # The argument skips the check for leftover session locks, whose error would be mistaken for a failed rollback.
+            self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then raised an error
+        # Passing true skips the check for leftover session locks, whose error would be mistaken for a failed rollback.
         self.query(self._call("end_branch(true)"))
 
     def _end_prepared(self, verb: str) -> None:

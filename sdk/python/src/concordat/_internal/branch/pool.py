@@ -32,7 +32,7 @@ class Database:
     blocks = True
 
     def __init__(self, dialect: Dialect, participant: str | None, refusal: str) -> None:
-        """``refusal`` is the error message for using the pool in a transaction if the dialect is UNSUPPORTED."""
+        """If the dialect is UNSUPPORTED, using the pool in a transaction fails with the message ``refusal``."""
         if participant is not None and not re.fullmatch(PARTICIPANT, participant):
             raise ValueError(f"participant must be 1 to 64 characters from [a-z0-9-], not {participant!r}")
         self.dialect = dialect
@@ -43,17 +43,18 @@ class Database:
         self.address: tuple[object, ...] | None = None  # the server and database, if known from the configuration
 
         # Information cached for all branches of this pool.
-        self.name = ""  # the database's name, if it is needed to locate the routines
+        self.name = ""  # the database's name, used in MariaDB and MySQL to locate Concordat's stored procedures
         self.is_mariadb = False  # set together with ``name``
         # In PostgreSQL, the last receipt issued on each driver connection. The next branch derives its own receipt from
-        # it, instead of asking the database. Receipts become invalid after a restart or failover, but so does the
-        # connection, so a stale entry is not used.
+        # it, instead of asking the database. A restart or failover makes the entry stale, but normally also closes its
+        # connection, so the entry is not used again.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         # The participant name to use in failure reports: as configured, or else as last returned by the database.
         self.reported_participant = participant or ""
-        # An administrator can list the settings that stored functions may change, such as a tenant id. This flag is set
-        # once the database reports such a list, and every later branch then monitors those settings. This is an Event
-        # rather than a bool, so that copies of this object share it.
+        # Set once the database reports that an administrator has listed settings, such as a tenant id, that the
+        # application's stored functions may change. Every later branch then tracks those settings, so that a change
+        # does not leak into the next local transaction. The flag is an Event rather than a bool, so that copies of this
+        # object share it.
         self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:
@@ -81,21 +82,21 @@ class Database:
         return threading.RLock()
 
     def worker(self) -> object:
-        """Return the current thread or task. The library uses it to keep a worker from waiting for itself."""
+        """Return the current thread or task, so that it never waits for a local transaction that only it can end."""
         return threading.current_thread()
 
     def wait(self, future: futures.Future[None], seconds: float) -> None:
         futures.wait([future], seconds)
 
     def note_unsent_statement(self) -> None:
-        """Called when the library emulates a statement instead of passing it to the driver."""
+        """Notify the adapter that the library emulated a statement instead of passing it to the driver."""
 
     def interrupter(self, connection: Any) -> Callable[[], object] | None:
         """Return a function that cancels the statement about to run, or None if the driver cannot cancel."""
         return self.dialect.interrupter(connection)
 
     async def run(self, runtime: Runtime, function: Callable[[], T]) -> T:
-        """Call a function that uses a connection."""
+        """Call ``function``, which uses a connection, on a thread or task that suits the driver."""
         return await runtime.block(function)
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:

@@ -1,6 +1,6 @@
 """The dialect and the branch for PostgreSQL, based on PREPARE TRANSACTION.
 
-The branch calls stored routines in the ``concordat`` schema. begin_branch follows BEGIN, name_branch returns the
+The branch calls routines that Concordat installs in the database. begin_branch follows BEGIN, name_branch returns the
 *receipt* that identifies the prepared transaction, and mark_branch writes the marker row that later proves its commit.
 
 Much of the remaining code deals with session-level advisory locks, which must last until the global commit even if the
@@ -77,7 +77,8 @@ def _names(settings: list[str]) -> str:
 
 def _has_left_transaction(driver: Any) -> bool:
     """Return whether the server has told the driver that no transaction is open. This needs no round trip."""
-    # Only psycopg has commit and rollback methods, with which an application could end the transaction by accident.
+    # Only psycopg needs this check, because its commit and rollback methods let an application end the branch by
+    # accident.
     return "psycopg" in type(driver).__module__ and driver.info.transaction_status == 0
 
 
@@ -91,11 +92,11 @@ class PostgresBranch(Branch):
     _had_autocommit = True
 
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
-    _lost_locks = False  # an earlier call released row locks that the caller believes are still held
+    _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
 
     _uses_session_locks = False  # a statement's text acquires or releases a session lock
-    # True once transfer_locks has been sent along with the prepare or commit. From then on, the transaction may have
-    # ended even if an error was returned.
+    # True once the batch containing transfer_locks and the prepare or commit has been sent. Even if that batch fails,
+    # it may have ended the transaction.
     _transferred_locks = False
     _kept_locks = ""  # the last result of the routine keep_locks
     _locks_changed = False  # a session lock may have been acquired or released since that result
@@ -122,8 +123,8 @@ class PostgresBranch(Branch):
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""
         try:
-            # List the older locks before the application takes a transaction-level advisory lock, because pg_locks does
-            # not distinguish that kind from a session-level one.
+            # List the exempt locks before the application takes a transaction-level advisory lock. In pg_locks, the new
+            # lock would look like a session-level one, and be mistaken for an exempt lock.
             if statement.names_transaction_lock:
                 self._find_exempt_locks()
             if statement.names_session_lock or self._locks_changed:
@@ -200,12 +201,13 @@ class PostgresBranch(Branch):
         PostgreSQL releases the lock, but the caller believes that the row is still locked. If the next call wrote the
         new balance, it could overwrite a concurrent update, so later writes fail the run.
         """
-        # ``admit`` has rejected the obvious writes. Ask the database about writes made by stored functions.
+        # ``admit`` has rejected the obvious writes. Ask the database about writes hidden in the application's
+        # functions.
         if wrote and self._lost_locks and self._call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-        # Remember whether this call released such locks. A locking read sets ``wrote`` unless the call failed, and the
-        # caller cannot rely on a failed call's locks anyway.
+        # Remember whether a local rollback in this call released row locks. A locking read counts as a write, so
+        # testing ``wrote`` excludes only failed calls, whose locks the caller does not expect to last.
         if wrote and self.rolled_back_locking_read:
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
@@ -242,9 +244,9 @@ class PostgresBranch(Branch):
             if error_code(error) != LISTS_SETTINGS or self.tracks_settings:
                 raise
 
-            # begin_branch reported that an administrator has listed settings that stored functions may change. Their
-            # values must be saved first, so begin again with that extra step. No application statement has run yet, so
-            # the error need not be reported.
+            # The library cannot see a SET inside one of the application's stored functions, so an administrator can
+            # list the affected settings in the database. This error means that such a list exists. Begin again, this
+            # time saving those settings first. No application statement has run yet, so the retry is invisible.
             self.database.lists_settings.set()
             self._abort()
             self._send_begin(isolation, then)
@@ -277,15 +279,16 @@ class PostgresBranch(Branch):
             else:
                 self._end_read()
         except Exception as error:
-            # The cached receipts may predate a failover. Clear them all, because a retry may get another connection.
+            # ``_receipt`` derives new receipts from cached ones, which a failover invalidates. Clear the cache for
+            # every connection, because a retry may get a different one.
             self.database.last_receipts.clear()
             self._explain(error)
             raise
 
     def _validation(self) -> list[str]:
-        """Return statements that fail if data read by a prepared serializable branch has been overwritten (L17).
+        """Return the statements that check a serializable branch for conflicts after it is prepared (L17).
 
-        They leave no transaction open on the connection.
+        They fail if data that the branch read has been overwritten. They leave no transaction open on the connection.
         """
         header = self.state.header
         if not header.serializable:
@@ -352,8 +355,8 @@ class PostgresBranch(Branch):
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
 
-        # name_branch returns NULL if the branch only read. It skips a slow pg_locks query unless ``may_lock`` is
-        # true.
+        # name_branch returns NULL if the branch only read. Checking for advisory locks is slow, so it does that only if
+        # ``may_lock`` is true.
         even_if_only_read = str(self.is_prepared_even_if_only_read).lower()
         may_lock = str(self.is_writer or self._uses_session_locks).lower()
         receipt: str | None = self.query(f"SELECT concordat.name_branch({even_if_only_read}, {may_lock})")[0][0]

@@ -29,20 +29,21 @@ class RunState:
     def __init__(
         self, runtime: Runtime, header: TransactionHeader, keys: Sequence[str], isolation: Isolation | None, limit: str
     ) -> None:
-        """``limit`` describes the timeout, and is appended to the error message "the run took longer than"."""
+        """Initialize the state. ``limit`` is the text that completes the message "the run took longer than ..."."""
         self.runtime = runtime
         self.header = header
         self.id = header.id
         self.run = header.run
         self.keys = keys
         self.isolation = isolation
-        # The application declared that this work shares no rows with the run's other branches in the database.
+        # True if the application declared that this work shares no rows with the run's other branches in the database.
         self.independent = False
         # The advice to give if the run tries to open a second branch in the same database.
         self.second_call_advice = ""
         # True for the caller's transaction function, and False for a handler in a service.
         self.in_caller = False
-        # Whether to fill in ``protected_reads``, which matters only if the run may write after this request.
+        # Whether to record the databases that this request read, so that the run can avoid lost updates (see
+        # ``protected_reads`` below). This matters only if the run may still write after the request ends.
         self.reports_reads = False
         self.expires = time.monotonic() + header.timeout_ms / 1000
         self.timeout = Failure(RunTimeoutError, f"the run took longer than {limit}")
@@ -50,7 +51,7 @@ class RunState:
 
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
-        # True if a branch has written in so many savepoints that PostgreSQL slows down. The library then warns.
+        # True if a branch has written in so many savepoints that PostgreSQL slows down. This triggers a warning.
         self.has_many_subtransactions = False
         # The databases that this run must no longer write to. Each was read at an isolation level that prevents lost
         # updates, in a branch that has since ended. A write in a new branch could overwrite a concurrent update without
@@ -60,7 +61,8 @@ class RunState:
 
         self.failure: Failure | None = None
         self._failed_in_nested_function = False
-        # True if a database or service was unavailable, so that a failure is reported to the cluster as an outage.
+        # True if a database or service was unavailable. If the run then fails, the diagnostic report to the cluster
+        # gives an outage as the cause.
         self.unavailable = False
         self.ended = False  # the request accepts no more work
         self.voted = False  # ``failure`` can no longer change
@@ -74,7 +76,7 @@ class RunState:
         return self.expires - time.monotonic()
 
     def fail(self, failure: Failure) -> Error:
-        """Record a failure unless an equally or more severe one is known. Return the exception to raise."""
+        """Record a failure unless an earlier one is at least as severe. Return the exception to raise."""
         with self.mutex:
             if not self.voted and (not self.failure or failure.severity > self.failure.severity):
                 self.failure = failure
@@ -90,7 +92,7 @@ class RunState:
             return self.fail(self.failure or Failure(RollbackOnlyError, message, cause))
 
     def nested_function_failed(self, raised: BaseException) -> None:
-        """Mark the run as rollback-only, because the outer function might catch the exception and return normally."""
+        """Mark the run as rollback-only, in case the outer function swallows the nested function's exception."""
         with self.mutex:
             if self.may_commit():
                 self._failed_in_nested_function = True
@@ -100,7 +102,8 @@ class RunState:
         """Return whether to raise the run's failure in place of the transaction function's own exception.
 
         The recorded failure is usually the root cause, as when an ORM has wrapped a deadlock error. The application's
-        exception is kept if the only failure is that a nested function raised, or if it is a cancellation or an exit.
+        exception is kept if the only failure is that a nested function raised, or if the exception does not derive from
+        Exception, as with CancelledError and SystemExit.
         """
         return self.failure is not None and not self._failed_in_nested_function and isinstance(raised, Exception)
 

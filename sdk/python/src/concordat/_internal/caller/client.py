@@ -102,24 +102,25 @@ class Client:
             id: An idempotency key: at most one transaction with this id commits. It consists of 1 to 48 characters from
                 [A-Za-z0-9._-]. By default, every run gets a random id.
             name: Groups similar transactions. After a suspected deadlock, transactions with the same name temporarily
-                use a short lock timeout. Defaults to the function's name, or a lambda's file and line.
+                use a short lock timeout, so that further deadlocks end sooner. Defaults to the function's name, or a
+                lambda's file and line.
             max_retries: The maximum number of retries. 0 disables retries, and None retries until the deadline.
             hold: Let services keep their database transactions open between calls, so that the function can call a
                 service several times and read its own writes. Concurrent calls are sent one at a time.
             one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit there directly, without
-                a prepare and without the cluster. This is about twice as fast. It does not apply if the run made a
-                call, added a payload, is serializable or has an ``id``; ``Result.one_phase`` reports whether it
-                applied. The cluster keeps no record of a one-phase commit, so the transaction is missing from ``get``,
-                the console and the list of lost commits. After a database failover, a former primary that is still
-                running will also accept the commit. If the response to the commit is lost, no callback runs, and you
-                must check the data to learn the outcome. The option is ignored in nested transactions and in test mode.
+                a prepare and without the cluster. This is about twice as fast. The option has no effect if the run
+                calls a service, adds a payload, is serializable or has an ``id``, or in nested transactions and test
+                mode. ``Result.one_phase`` reports whether it was used. The cluster keeps no record of a one-phase
+                commit, so the transaction does not appear in ``get``, the console or the list of lost commits. After a
+                database failover, nothing stops the commit from going to a former primary that is still running. If the
+                response to the commit is lost, no callback runs, and you must check the data to learn the outcome.
             isolation: The isolation level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes
                 the transaction serializable across all its databases, relative to other transactions at that level.
-                Every route that it calls must declare that level too. Serializable transactions conflict more often, so
-                allow retries, and trust their reads only after the commit. They need ``hold`` to continue after a
-                failed call, or to call the same database twice. Payloads, independent work and read replicas raise
-                RollbackOnlyError, as does requesting this level inside a weaker transaction. See
-                docs/guides/isolation.md for the exact guarantees.
+                Every route that the function calls must declare that level too. Serializable transactions conflict more
+                often, so allow retries, and trust their reads only after the commit. They need ``hold`` to continue
+                after a failed call, or to use one database in two calls. Using payloads, read replicas or work declared
+                as independent raises RollbackOnlyError, as does requesting SERIALIZABLE inside a weaker transaction.
+                See docs/guides/isolation.md for the exact guarantees.
             timeout: The time limit for each run, at most 60 seconds.
             deadline: The total time limit for all runs and the commit, in seconds.
 
@@ -127,8 +128,8 @@ class Client:
             A Result containing the function's return value and the transaction id.
 
         Raises:
-            UnknownOutcomeError: The transaction may have committed. This error also replaces an Exception raised by a
-                signal handler during the commit. Any other Exception means that this call did not commit.
+            UnknownOutcomeError: The transaction may have committed. If a signal handler raises an Exception during the
+                commit, this error is raised in its place. Any other Exception means that this call did not commit.
             BaseException: Exceptions that do not derive from Exception, such as KeyboardInterrupt, always propagate. If
                 the transaction may have committed, their ``__cause__`` is an UnknownOutcomeError, which is also logged.
         """
@@ -227,7 +228,7 @@ def transaction(
 
     Unlike ``Client.run``, the decorator does not retry unless you set ``max_retries``, because existing code may not be
     safe to run twice. Without retries, the lock timeout is between a quarter and half of ``timeout``, and a statement
-    that exceeds it raises ConflictError. ``client`` defaults to ``default_client()``.
+    that waits longer for a lock raises ConflictError. ``client`` defaults to ``default_client()``.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -297,7 +298,7 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
         raise Error(f"a nested transaction joins the run, so it cannot choose the id; {advice}", request.id)
     request.state.check()
 
-    # ``tickets`` is None unless the outermost function enabled holds.
+    # ``tickets``, which identifies the run's holds, is None unless the outermost function enabled holds.
     if options.hold and request.header.tickets is None and not request.in_test_mode:
         raise request.state.forbid(
             "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost one"

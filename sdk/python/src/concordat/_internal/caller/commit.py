@@ -48,7 +48,7 @@ class Committer:
         self._attempts = attempts
         # The id that the application chose as an idempotency key, or None if the library generates the ids.
         self._chosen_id = attempts.options.id
-        # The Status with which the current run began, or None before the first run.
+        # The cluster's status at the start of the current run, or None before the first run.
         self._start: Status | None = None
         self.report = Report(cluster, attempts)
 
@@ -100,7 +100,7 @@ class Committer:
         try:
             answer = await self._submit(id, {"since": since, "branches": branches}, tries, self._attempts.deadline)
         except ClusterError as error:
-            # ``unanswered`` means that some transmission failed in a way that may still have taken effect.
+            # ``unanswered`` means that the Submit got no definite response at least once, so it may have committed.
             raise (self._unknown(error) if tries.unanswered else self._failed(error)) from error.__cause__
         return self._result(id, answer)
 
@@ -152,8 +152,9 @@ class Committer:
         self._attempts.requested_commit = None
         await run.close(commit=False)
 
-        # A failed one-phase commit leaves no branch. Send a Release anyway, because it alerts the leader that the
-        # database may be refusing branches, as it does after a failover (F3).
+        # A failed one-phase commit leaves nothing to roll back, but still needs a Release. After a failover, a database
+        # refuses branches until the leader has checked it, and the Release tells the leader that a check may be needed
+        # (F3).
         may_have_left_branches = run.called or run.own_receipts()
         if may_have_left_branches or run.one_phase is OnePhaseOutcome.ROLLED_BACK:
             await self._release(run)
@@ -193,12 +194,13 @@ class Committer:
         committed = answer["outcome"] == "COMMIT"
         settled = await run.close(committed)
         if committed and not settled:
-            # Leave our branches to the agents. The cluster waits for them only if they are not listed in own_receipts.
+            # We could not commit all our own branches, so the agents must. The cluster does not wait for branches in
+            # ``own_receipts``, so move ours to ``receipts`` before repeating the Submit below.
             body |= {"receipts": run.receipts + own, "own_receipts": []}
             answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
 
-        # The application's next read must see the commit. Sending the Submit again has no further effect, but waits
-        # until the agents have committed their branches (L7).
+        # The application's next read must see the commit. Submit is idempotent and waits for the agents to commit their
+        # branches, so repeat it if any branch may still be uncommitted (L7).
         if committed and not (settled and others_awaited):
             deadline = min(self._attempts.deadline, time.monotonic() + TRY_TIMEOUT)
             with suppress(ClusterError):  # the agents commit the rest later
@@ -221,7 +223,7 @@ class Committer:
         elif tries.unanswered:
             raise self._unknown(error)
         elif tries.sent:
-            run.take_callbacks()  # discard them, because a duplicate of the Submit could still commit
+            run.take_callbacks()  # discard the callbacks, because a duplicate of the Submit could still commit
         raise self._failed(error)
 
     def _failed(self, error: ClusterError) -> Exception:
@@ -246,8 +248,8 @@ class Committer:
         # Allow at least 1 s. A Submit with no time to finish would only make the outcome unknown.
         deadline = max(deadline, time.monotonic() + 1)
 
-        # If this Submit gets no response, the cluster is probably down, so new runs should wait. That does not follow
-        # for a Submit with payloads, which may just be waiting for a slow participant.
+        # If this Submit gets no response, the cluster is probably down, so new runs should wait. A Submit with payloads
+        # is an exception, because it may just be waiting for a slow participant.
         tries.stop_runs = not body["branches"]
 
         self._attempts.requested_commit = RequestedCommit(id)
@@ -259,8 +261,8 @@ class Committer:
 
     async def _release(self, run: Run) -> str | None:
         """Ask the cluster to roll back the run. Return "COMMIT" or "ABORT", or None if the outcome is not known."""
-        # Wait for 1 s, and then keep trying in the background. Giving up would leave rows locked until the run's
-        # timeout.
+        # Wait at most 1 s for a response, and then keep trying in the background. Giving up would leave rows locked
+        # until the run's timeout.
         return await self._attempts.runtime.wait(self._send_release(run), 1)
 
     async def _send_release(self, run: Run) -> str | None:

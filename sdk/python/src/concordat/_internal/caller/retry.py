@@ -46,7 +46,7 @@ _MAX_REPEATED_CALLS = 3
 
 _warnings = Warnings()
 
-# Checks to make before a transaction's first run. Each raises if a framework would bypass the transaction.
+# Checks to make before a transaction's first run. Each raises an exception if a framework would bypass the transaction.
 preconditions: list[Callable[[], object]] = []
 
 
@@ -84,9 +84,10 @@ class Transaction:
     """One invocation of a Client method, including all its retries."""
 
     def __init__(self, attempts: Attempts, committer: Committer, keys: Sequence[str], deadlocks: Deadlocks) -> None:
-        """``attempts`` contains the options and the retry count, and ``committer`` talks to the cluster.
+        """Set up the state that all runs share.
 
-        ``keys`` are the signing keys. ``deadlocks`` is the client's list of transaction names that appear to deadlock.
+        ``attempts`` contains the options and the retry count, ``committer`` talks to the cluster, and ``keys`` are the
+        signing keys. ``deadlocks`` is the client's list of transaction names that appear to deadlock.
         """
         self._attempts = attempts
         self._committer = committer
@@ -105,9 +106,9 @@ class Transaction:
         """Execute the coroutine from ``run`` or ``submit`` on this thread, and never let an exception hide a commit.
 
         Suppose a task queue's time limit raises an exception from a signal handler just after the commit. The
-        application would assume a rollback and repeat the work, so it must get an UnknownOutcomeError instead. Such an
-        exception can occur inside any function call, even a context manager's ``__exit__``. This method therefore uses
-        a plain try statement, and its callers must return without making any further call.
+        application would assume a rollback and repeat the work, so it must get an UnknownOutcomeError instead. A signal
+        handler can raise inside any function call, even a context manager's ``__exit__``. This method therefore uses a
+        plain try statement, and its callers must return without making any further call.
         """
         try:
             return drive(step)
@@ -202,10 +203,10 @@ class Transaction:
             await self._attempts.runtime.sleep(pause)
 
         # The cluster may have refused the run because a concurrent invocation committed the same id. In that case,
-        # await_unused raises AlreadyCommittedError instead of the conflict.
+        # ``await_unused`` raises AlreadyCommittedError, which the application gets instead of the conflict.
         if self._chosen_id and isinstance(error.__cause__, ClusterError):
             with suppress(ClusterError):
-                await self._committer.await_unused(self._chosen_id)  # another call may have committed it
+                await self._committer.await_unused(self._chosen_id)  # returns normally if the id is still unused
         if not self._attempts.may_retry:
             retries = self._attempts.retries
             advice = f"if the function can safely run again, raise the max_retries option, which is {retries}"
@@ -216,8 +217,8 @@ class Transaction:
     def _starting_run(self) -> Iterator[None]:
         """Wrap the requests to the cluster that precede a run.
 
-        If they fail because a retry started just before the deadline, the cluster is not to blame. Raise the conflict
-        that caused the retry instead.
+        A retry that starts just before the deadline leaves these requests too little time. A ClusterError would then
+        wrongly suggest an outage, so raise the conflict that caused the retry instead.
         """
         try:
             yield
@@ -286,7 +287,7 @@ class Transaction:
         raise RetryError(error)
 
     def _record_failure(self, run: Run, failure: Failure) -> None:
-        """Add the failure to the report, and to the counts that later runs depend on."""
+        """Add the failure to the report for the cluster, and track suspected deadlocks and duplicate calls."""
         is_outage = failure.kind is RollbackOnlyError and run.state.unavailable
         self._report.note_failure("UNAVAILABLE" if is_outage else failure.reported_kind, failure.participant)
 

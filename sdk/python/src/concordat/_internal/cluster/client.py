@@ -1,8 +1,8 @@
 """Sends requests such as Submit and Release to the cluster, with node discovery and automatic resending.
 
 Submit asks the cluster to commit a transaction, and Release to roll it back. To choose a node, the client asks every
-node for its Status, which names the current leader. It caches the best response for 10 seconds, or until a request to
-that node fails.
+node for its Status, which names the current leader. It prefers the leader, and caches the chosen node's Status for 10
+seconds, or until a request to that node fails.
 
 Each transmission of a request is called a *try*. A failed try is *unanswered* if it may still have taken effect.
 """
@@ -47,7 +47,7 @@ class Cluster:
         self.nodes = nodes
         self._status: Status | None = None
         self._invalidated_at = 0.0  # a Status requested before this time is stale
-        # The node whose request failed most recently, which the next search avoids.
+        # The node to which a request last failed. The client avoids it when it next chooses a node.
         self._failed: Node | None = None
         self._search_locks: dict[int, threading.Lock] = {}  # keyed by process id
         self._detectors: dict[int, FailureDetector] = {}  # keyed by process id
@@ -143,7 +143,7 @@ class Cluster:
             self._unanswered.discard(token)
 
     async def report(self, runtime: Runtime, id: str, report: Json) -> None:
-        """Report a rollback on a best-effort basis: send it once, wait at most 1 s, and ignore errors."""
+        """Tell the cluster why a run rolled back. Send the report once, wait at most 1 s, and ignore errors."""
         content = json.dumps({"report": report}).encode()
         if status := self._status:
             with suppress(TryError):

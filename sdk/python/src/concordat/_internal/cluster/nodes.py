@@ -1,8 +1,8 @@
 """The HTTP transport to the individual nodes of the cluster.
 
 A Node keeps idle connections to one URL, and sends each request exactly once (a *try*). The ``client`` module decides
-whether to resend. It must know whether a failed request may have reached the node, because a commit request may take
-effect even if its response is lost.
+whether to resend. To do so, it must know whether a failed request may have reached the node, because a commit request
+may take effect even if its response is lost.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Status:
         return f"{self.body['cluster_id']}/{self.body['timeline']}"
 
     def for_run(self, start: Status | None) -> Status:
-        """Return the Status to use for a run's request, given the Status (``start``) from when the run began.
+        """Return the Status with which to send a run's request. ``start`` is the Status when the run began.
 
         If this node belongs to an unrelated cluster, the request still names the run's original cluster, so that the
         node rejects it.
@@ -110,7 +110,8 @@ class Node:
         body = self.send("/v1/cluster", None, {}, timeout)
         if not body.get("leader") and not body.get("ready"):
             raise TryError(f"{self.url} has no known leader", status=503)
-        # A node learns the cluster id by applying its log. Without that id, every node would reject our requests.
+        # A starting node does not know the cluster id until it has applied its Raft log. Our requests must carry that
+        # id, or every node will reject them.
         if not body.get("cluster_id"):
             raise TryError(f"{self.url} is still starting", status=503)
         return Status(self, body, asked)

@@ -42,7 +42,7 @@ class Transmission:
     timeout: float
     """How long to wait for the response, in seconds."""
     ends_hold: bool = False
-    """If True, send an OPTIONS request to the same URL instead, with no body and only these headers.
+    """If True, send an OPTIONS request with no body and only these headers to the original call's URL.
 
     This request ends the hold, and is sent after the original call has returned to the application.
     """
@@ -101,7 +101,7 @@ class UndeliverableError(Exception):
 class Exchange:
     """One HTTP request, together with the adapter's function for sending it."""
 
-    runtime: Runtime  # the HTTP client's runtime, which may differ from the request's
+    runtime: Runtime  # the HTTP client's runtime (threads or asyncio), which may differ from the calling code's
     method: str
     url: str
     headers: Mapping[str, str]  # the headers set by the application
@@ -126,15 +126,15 @@ class Exchange:
 
         The deadline is a ``time.monotonic()`` value.
         """
-        # The request that ends a hold (``header.end``) is built from scratch, so it needs the application's headers
-        # too.
+        # The request that ends a hold (``header.end``) is built from scratch, so the application's headers must be
+        # copied into it.
         headers = {**(self.headers if header.end else {}), **missing_trace_headers(self.headers)}
         if header.tickets is not None:
             # A load balancer can hash this header to send all of a run's calls to the same replica.
             headers[RUN_HEADER] = f"{state.id}:{state.run}"
 
         # Wait for a busy service for at most half of the remaining time. ``misses`` lists the replicas that responded
-        # with 421, and ``rejections`` counts the responses with 429.
+        # with 421, and ``rejections`` counts the 429 responses.
         give_up_at = (time.monotonic() + deadline) / 2
         misses: list[str] = []
         rejections = 0

@@ -6,7 +6,7 @@ The hold then rolls back step 2 first, so that the work is not applied twice.
 
 A call uses the hold in this order:
 
-1. ``enter`` waits until the previous call has left, and ``rewind`` undoes any steps after the ticket's. The first call
+1. ``enter`` waits until the previous call has left, and ``rewind`` undoes steps newer than the ticket. The first call
    skips both, because it creates the hold.
 2. ``take`` gives the call a branch when its handler first uses that database.
 3. ``add_step`` takes the branches back, and ``leave`` admits the next call.
@@ -14,9 +14,9 @@ A call uses the hold in this order:
 The final request calls ``take_all`` to prepare the work, or ``drop`` to roll it back. If the handlers have called
 further services, those have *downstream* holds, which end together with this one.
 
-Branches are passed around inside their Scheduler, which manages the application's local transactions. Every transfer
-(``hand_over``) creates new objects and disables the old ones, so that sessions and cursors left over from an earlier
-handler cannot reach the connection.
+Each branch is wrapped in a Scheduler, which manages the application's local transactions. Every transfer of a branch
+between the hold and a request (``hand_over``) creates new objects and disables the old ones, so that sessions and
+cursors left over from an earlier handler cannot reach the connection.
 """
 
 from __future__ import annotations
@@ -168,8 +168,9 @@ class Hold:
     def drop(self, state: RunState) -> HeldWork:
         """Transfer all held work to the request that will roll it back. That request must then call ``end``.
 
-        The run may continue afterwards, and base a write on what the hold has read. While rolling back, the request
-        therefore identifies the databases in which such a write could lose an update, and reports them to the caller.
+        The run may continue afterwards, and base a write on what the hold has read. That write would run in a new
+        branch, where the database cannot prevent a lost update. While rolling back, the request therefore identifies
+        the databases at risk, and reports them to the caller.
         """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
@@ -177,8 +178,8 @@ class Hold:
             if was_idle:
                 return self._take_work(state)
 
-        # The hold has already ended, or a call is still using its branches. Either way, there is no telling what the
-        # branches have read, so the run must not continue.
+        # The hold has already ended, or a call is still using its branches. Either way, the branches cannot be asked
+        # what they have read. A lost update could go undetected, so the run must not continue.
         state.fail(lost_hold(_ENDED))
         return HeldWork()
 
@@ -242,8 +243,8 @@ class Hold:
 
         If ``count`` is 0, the branches are rolled back and closed too. Otherwise ``rewind`` undoes the discarded
         writes, and every branch stays open with its snapshot, because the caller may still rely on what a discarded
-        step read. For example, an intermediate service may have called this one, and then responded to the caller with
-        a 404 that carried no ticket for the step.
+        step read. For example, service A reads a row through this service, and then responds with 404. That response
+        carries no ticket for the step, so the step is discarded, yet A's caller may act on the 404.
         """
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
@@ -272,8 +273,8 @@ class Hold:
         if abandon := self._abandon:
             await abandon(lost_hold(_ENDED))
         else:
-            # Each hold reserves one of the server's threads. Release it only if no handler is running; otherwise
-            # ``leave`` calls this method again when the handler has finished.
+            # Each hold reserves one of the server's threads. Release that thread only if no handler is running;
+            # otherwise ``leave`` calls this method again when the handler has finished.
             self._on_end(self)
         await self.forget(0)
 
@@ -284,7 +285,8 @@ class Hold:
         """Periodically check whether the hold has timed out or lost a connection, and end it if so.
 
         If a run ends without notifying this service, the database's agent terminates the hold's sessions. The service
-        notices that only by using a connection, and would otherwise keep the connections checked out until the timeout.
+        notices this only when it uses a connection. Without a regular ping, the dead connections would stay checked out
+        until the timeout.
         """
         if self.first.remaining() <= 0:
             if abandon := self._abandon:

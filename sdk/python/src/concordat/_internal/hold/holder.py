@@ -36,7 +36,7 @@ class Holder:
         self.name = random_name(16)
         # Counts the server's busy threads, so that one always stays free for calls to existing holds.
         self.budget = budget_of(os.getpid())
-        # Forwards calls between the server's worker processes.
+        # Forwards a call to the worker process that owns its hold, because any worker may receive the call.
         self.relay = Relay((service_name, ordinal), self.name)
         # One future for each group of callbacks that is still waiting for an outcome, or running.
         self.open_callbacks: set[Future[None]] = set()
@@ -45,7 +45,7 @@ class Holder:
         atexit.register(self._exit, os.getpid())
 
     def begin(self, state: RunState, abandon: Abandon, budget_key: object, max_holds: int | None) -> Hold:
-        """Create and register a hold for its first call.
+        """Create and register a hold when its first call arrives.
 
         ``abandon`` rolls that call back if the hold ends while the handler is running. ``budget_key`` identifies the
         thread that was reserved for the hold in ``budget``. The reservation is released when the hold ends.
@@ -77,7 +77,7 @@ class Holder:
             finally:
                 done.set_result(None)
 
-        if self._exiting:  # the interpreter no longer waits for new threads
+        if self._exiting:  # run inline, because an exiting interpreter does not wait for new threads
             drive(run())
         else:
             runtime.spawn(run())
@@ -97,11 +97,11 @@ class Holder:
 
     def _exit(self, process: int) -> None:
         """End the holds at interpreter exit, because WSGI has no shutdown event."""
-        if process != os.getpid():  # a child must not touch its parent's connections
+        if process != os.getpid():  # a forked child inherits this hook, but must not touch its parent's connections
             return
 
         self._exiting = True
         self.relay.close()
         for hold in list(self._holds):
-            if isinstance(hold.first.runtime, Threads):  # any event loop has already been closed
+            if isinstance(hold.first.runtime, Threads):  # skip asyncio holds, whose event loop is already closed
                 drive(hold.end())

@@ -43,10 +43,10 @@ class ThreadBudget:
         return admitted
 
     def admit_request(self, key: object, threads: float, other_worker_holds: bool) -> bool:
-        """Like ``admit_hold``, for a request that is not part of a hold.
+        """Reserve a thread for a request that is not part of a hold. Return False if none can be spared.
 
-        The limit applies only while there are holds to protect. Holds in another worker process count too, because this
-        process needs a thread to forward their calls.
+        If there are no holds, no thread needs to stay free, so the request is always admitted. Holds in another worker
+        process count too, because this process needs a thread to forward their calls.
         """
         with self._mutex:
             if admitted := self._has_room(threads) or not (self._holds or other_worker_holds):
@@ -74,8 +74,8 @@ def lease_for_hold(
 ) -> Lease:
     """Wait until the pool is below its limit of held branches, and acquire a connection, all within ``seconds``.
 
-    ``lease`` is the function that takes a connection from the pool. If no slot becomes free in time, the run fails with
-    a conflict.
+    ``lease`` is the function that takes a connection from the pool. If the pool stays at its limit for too long, the
+    run fails with a conflict.
     """
     deadline = time.monotonic() + seconds
     size = database.pool_size()
@@ -85,8 +85,8 @@ def lease_for_hold(
             "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
         )
 
-    # The queue acts as a semaphore with ``limit`` slots. The future that ``join`` returns completes when this branch
-    # gets a slot, and the branch keeps that slot until its connection returns to the pool.
+    # ``held_branches`` acts as a semaphore with ``limit`` slots. The future that ``join`` returns completes when this
+    # branch gets a slot, and the branch keeps that slot until its connection returns to the pool.
     limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
     slot = database.held_branches.join(limit)
     try:

@@ -11,8 +11,8 @@ with the same name.
 Each connection carries one request. The response consists of the status and headers, the body chunks, and a final None.
 All values are serialized with ``marshal``, which is safe because only the current user can access the socket directory.
 
-A socket's modification time is set in the future, to the time when its worker's last hold expires. That lets the other
-workers see cheaply whether they may have to forward calls.
+A socket's modification time is set in the future, to the time when its worker's last hold expires. The other workers
+can thus check cheaply whether a hold may exist, in which case they keep a thread free to forward its calls.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Relay:
     """Forwards a service's requests to other workers (``forward``), and accepts requests from them (``listen``)."""
 
     def __init__(self, service: object, holder: str) -> None:
-        """``service`` identifies the service, and must have the same repr in all workers."""
+        """Create a relay for the worker named ``holder``. ``service`` must have the same repr in all workers."""
         self._service = service
         self._holder = holder
         self._mutex = threading.Lock()
@@ -105,7 +105,7 @@ class Relay:
             self._has_warned = True
 
     def other_worker_holds(self, worker: Worker) -> bool:
-        """Return whether another worker may own a hold, in which case this one needs a free thread to forward calls."""
+        """Return whether another worker may own a hold, whose calls this worker might have to forward."""
         with suppress(OSError):
             own = self._path(worker, self._holder)
             others = set(own.parent.glob(own.name.replace(self._holder, "*"))) - {own}
@@ -162,7 +162,7 @@ class Relay:
 
 
 def _start(*call: Any) -> None:
-    """Start a thread that inherits nothing from the current request."""
+    """Start a thread that inherits no context variables from the current request."""
     threading.Thread(target=Context().run, args=call, name="concordat-relay", daemon=True).start()
 
 

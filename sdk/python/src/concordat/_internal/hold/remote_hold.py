@@ -1,4 +1,4 @@
-"""Ends the holds that this process's calls have begun in other services.
+"""Prepares or rolls back holds in the services that this process has called.
 
 A service with a *hold* leaves its database transaction open for further calls, and responds with a *ticket* that
 identifies the work so far. After the last call, the library sends the service an OPTIONS request with the latest
@@ -30,7 +30,7 @@ from .exchange import Exchange, UndeliverableError, discard
 Keep = Callable[[list[str], Tickets], None]
 
 # The request that ends a hold reuses the first call's headers, because a gateway needs the same credentials and routing
-# information. The exceptions are the headers below, which apply only to the original call.
+# information. The headers below are omitted, because they apply only to the original call.
 _PER_CALL_HEADERS = re.compile(
     r"content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*"
     r"|x-(http-)?method(-override)?|trace(parent|state)|concordat-.*",
@@ -109,7 +109,8 @@ class RemoteHold:
             # The value "none" (no receipts) confirms the rollback.
             return set(outcome.reads) if outcome and outcome.value == "none" else None
 
-        # An unreachable hold does not keep its locks, because the agents terminate its sessions when the run ends (H8).
+        # Errors can be ignored. If the service is unreachable, the agents release the hold's locks by terminating its
+        # database sessions when the run ends (H8).
         with suppress(Exception):
             return await runtime.delegate(self._exchange.runtime, send())
         return None
@@ -122,14 +123,14 @@ async def drop_and_continue(state: RunState, holds: list[RemoteHold], runtime: R
     """
     while holds and state.may_commit():
         reads = await holds.pop().drop(state, runtime, state.expires)
-        if reads is None:  # a later write could lose an update unnoticed (L3)
+        if reads is None:  # without the list of reads, a lost update could go undetected (L3)
             state.fail(lost_hold("a service did not confirm the rollback of a failed call"))
         else:
             state.protected_reads.update(reads)
 
 
 async def drop_holds(state: RunState, holds: list[RemoteHold]) -> None:
-    """Drop holds whose reads no longer matter, and empty the list. Spend at most 1 s in total."""
+    """Drop holds without recording their protected reads, and empty the list. Spend at most 1 s in total."""
     deadline = time.monotonic() + 1
     while holds:
         share = (deadline - time.monotonic()) / len(holds)  # a hung service must not use up the others' time

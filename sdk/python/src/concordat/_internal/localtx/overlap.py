@@ -1,7 +1,8 @@
-"""Schedules overlapping local transactions on a branch's single connection (L1).
+"""Schedules overlapping local transactions on a branch's single connection.
 
 A *local* transaction is one that the application begins itself. It appears to have its own connection, but is really a
-savepoint in the branch, the request's one real transaction in that database.
+savepoint in the branch, the request's one real transaction in that database. See rule L1 in
+docs/design/libraries/localtx.md.
 
 Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore only
 one of them, the *current* transaction, has savepoints. For example, with two open transactions A and B:
@@ -11,7 +12,7 @@ one of them, the *current* transaction, has savepoints. For example, with two op
    continues. B becomes current.
 3. A reads again. B needs its savepoint, so A waits for B to end. If both run on the same thread or task, or the wait
    times out, A reads *beside* B: inside B's savepoint, where it sees the update. A write by A would fail the run.
-4. B commits, and A can become current again. If B instead rolls back after a read beside it, that was a dirty read, and
+4. B commits, and A can become current again. If B rolls back instead, any read that A made beside B was dirty, and
    the run cannot commit.
 """
 
@@ -40,7 +41,7 @@ _RECHECK = 0.1  # seconds between checks for a failed run while waiting for a wr
 
 
 def _can_run_beside(statement: Statement) -> bool:
-    """Return whether a statement may run in another transaction's savepoint, whose rollback would undo its effects."""
+    """Return whether a statement changes nothing, and so can safely run in another transaction's savepoint."""
     return "write" not in statement.traits and "session" not in statement.traits
 
 
@@ -75,7 +76,9 @@ class Scheduler:
     def note_exposed_driver(self) -> None:
         """Stop consecutive reads from sharing a savepoint, because the application now has the raw connection.
 
-        Rolling back a failed read could otherwise undo a lock or a setting that the library never saw.
+        Reads normally share a savepoint to save round trips. On the raw connection, the application can take a lock or
+        change a setting without the library's knowledge. If the next read failed, rolling back to the shared savepoint
+        would silently undo that work.
         """
         self._history.shared_reads.is_driver_exposed = True
 
@@ -94,8 +97,9 @@ class Scheduler:
 
             is_current = transaction is self.savepoints.current
 
-            # PostgreSQL rejects all statements after an error. If the error occurred in a read beside a writer, the
-            # library has already rolled that read back, so it must emulate this behavior.
+            # After an error, PostgreSQL rejects the rest of a transaction's statements. If this transaction failed
+            # while reading beside a writer, the library has already cleared the error by rolling back the read, so it
+            # must reject the statement itself.
             if transaction.aborted and not is_current:
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
@@ -158,10 +162,10 @@ class Scheduler:
         """Leave a held branch ready for the next call, and return whether this call wrote."""
         wrote = self.branch.end_call(self.ending_transactions(succeeded), succeeded)
 
-        # Tell SharedReads about this call's writes. Otherwise, if a SELECT failed in a later call, SharedReads would
-        # learn from the database that the branch has written, assume that rolling back the SELECT had undone the write,
-        # and fail the run. A failed call counts too, because the database's answer includes writes that were rolled
-        # back.
+        # Consecutive SELECTs share a savepoint, so rolling back a failed one could undo a hidden write by an earlier
+        # one. SharedReads therefore fails the run if the database then reports a write that the library did not know
+        # about. Record this call's writes, so that they do not trigger that check in a later call. A failed call counts
+        # too, because the database also reports writes that were rolled back.
         if wrote or not succeeded:
             self._history.shared_reads.note_possible_write()
         return wrote
@@ -277,8 +281,8 @@ class Scheduler:
         writer.read_beside = True
 
         # In MariaDB and MySQL, a write is detected afterwards, by comparing the session's counts of written rows.
-        # PostgreSQL prevents it with a temporary read-only savepoint, in which the reader's SET LOCAL values replace
-        # the writer's.
+        # In PostgreSQL, writes are prevented by a temporary read-only savepoint, in which the reader's SET LOCAL values
+        # replace the writer's.
         counters = branch.write_counters()
         if self._dialect.read_only:
             branch.defer("SAVEPOINT concordat_read", self._dialect.read_only)

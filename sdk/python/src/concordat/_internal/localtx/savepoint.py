@@ -64,8 +64,9 @@ class Savepoints:
             )
             transaction.aborted = False
 
-            # The application set this savepoint and then ran SET LOCAL, but suspending and resuming the transaction
-            # replayed the two in the opposite order. The rollback would therefore leave that setting in place.
+            # ``lost_settings`` means that the application ran SET LOCAL after this savepoint, and the transaction was
+            # then suspended. Resuming reapplies settings before it recreates savepoints, so this rollback can no longer
+            # undo the SET LOCAL.
             if savepoint.lost_settings:
                 forbid_overlap(
                     self._state,
@@ -80,8 +81,9 @@ class Savepoints:
         if commit and transaction.aborted:
             self.note_silent_rollback(transaction)
 
-        # The scope tells the request whether calls and callbacks made in this transaction still count. Read-only
-        # transactions are exempt, because they often end with ROLLBACK even when they succeed.
+        # Record a rollback in the scope. The request then cancels the transaction's after-commit callbacks, and fails
+        # the run if a service called inside the transaction wrote. Read-only transactions are exempt, because they
+        # often end with ROLLBACK even when they succeed.
         if transaction.scope:
             transaction.scope.rolled_back |= not committed and not transaction.read_only
             transaction.scope.close()
@@ -107,7 +109,7 @@ class Savepoints:
             # Defer the failure, so that a request that fails anyway reports its own error.
             self._state.before_vote.append(lambda: self._state.forbid(LOST_WRITES))
 
-    # Operations for the scheduler, which already holds the lock.
+    # Operations called by ``overlap.Scheduler``, which already holds the branch's lock.
 
     def begin_branch(self, transaction: LocalTransaction) -> None:
         """Begin the branch if necessary. If every statement needs a savepoint, send the first one along with BEGIN."""
@@ -159,7 +161,8 @@ class Savepoints:
             transaction.kept_writes += 1
 
         # A session-level SET also affects the request's other open connections, which share this session. Record the
-        # change, unless the values are known to be the same as before.
+        # change so that the library can detect this interference, unless the SET is known to have left the values as
+        # they were.
         if "session" in statement.traits:
             self._branch.keep_settings(statement)
             if values_before is None or values_before != self._settings.session_values(statement):
@@ -187,8 +190,8 @@ class Savepoints:
             self._branch.defer("SAVEPOINT concordat_0")
         self._has_first_savepoint = False
 
-        # The database applies the session's read-only default only to real transactions, so apply it here, unless the
-        # transaction chose its own mode.
+        # The database applies the session's read-only default only to real transactions, not to savepoints. Emulate
+        # that default unless the application chose an access mode for this transaction.
         if transaction.read_only and self._dialect.read_only:
             self._branch.defer(self._dialect.read_only)
         elif self._dialect.read_only_by_default and self._branch.read_only_may_differ and not transaction.read_write:
@@ -197,7 +200,7 @@ class Savepoints:
         self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
 
     def suspend(self, transaction: LocalTransaction) -> None:
-        """Free the connection for another transaction. The given one must not have written."""
+        """Suspend a transaction that has not written, so that another can use the connection."""
         self._branch.release_savepoint("concordat_0")
         self._settings.suspend(transaction)
         self.current = None

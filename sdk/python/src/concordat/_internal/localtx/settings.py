@@ -8,8 +8,9 @@ The application's own (*local*) transactions are savepoints in that session. Set
 - One checkout runs a session-level SET while another is open. The library cannot hide that change, so the other
   checkout's next statement fails the run.
 
-Stored routines do the saving and restoring. They also detect changes made by stored functions, for the settings that an
-administrator has listed.
+The saving and restoring is done by routines that Concordat installs in the database. The application's own stored
+functions can also change settings, which the SQL text does not reveal. Concordat's routines detect those changes only
+for settings that an administrator has registered.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ class Settings:
         if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
             transaction.unknown_settings = True
 
-        # In a hold, the next call would inherit a setting that cannot be restored, so make it fail with this message.
+        # If the branch is held open for another call, that call would inherit any setting that cannot be restored.
+        # Record the error message with which to reject it.
         if UNKNOWN in session or transaction.unknown_settings:
             self._branch.unrestorable_session = (
                 "that call changed a setting whose name or scope is not clear from the SQL text: give set_config a "
@@ -77,11 +79,14 @@ class Settings:
         """Set a transaction's local settings aside while another transaction uses the connection."""
         if transaction.scope:
             transaction.suspended_settings = self._branch.suspend_settings()
-        else:  # an autocommit statement never resumes, but check that no function changed a session setting
+        else:
+            # An autocommit statement never resumes, so its settings need not be fetched. ``hide_settings`` is still
+            # needed, because its SQL also checks that no stored function has changed a session setting.
             self._branch.hide_settings()
 
-        # When the transaction resumes, its settings are reapplied first, and its savepoints are recreated afterwards.
-        # Rolling back to one of them will then no longer undo the settings that were changed inside it.
+        # Suspending a transaction releases its savepoints. On resuming, the library reapplies the settings before it
+        # recreates the savepoints, so ``SAVEPOINT s; SET LOCAL ...`` is replayed in reverse order. A rollback to ``s``
+        # would then leave the setting in place. Mark the affected savepoints, so that such a rollback fails the run.
         for savepoint in transaction.savepoints:
             savepoint.lost_settings = savepoint.changed_settings
 
@@ -92,8 +97,8 @@ class Settings:
     def session_values(self, statement: Statement) -> object:
         """Return the current values of the settings that a statement assigns, if another checkout is open.
 
-        Comparing them before and after the statement shows whether it really changed anything. Return None if they are
-        unknown or not needed.
+        A SET that leaves the values unchanged cannot affect the other checkout, so they are compared before and after
+        the statement. Return None if the values are unknown or not needed.
         """
         if len(self._checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
             return None

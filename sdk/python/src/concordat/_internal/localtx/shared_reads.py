@@ -7,8 +7,8 @@ well-known built-in functions.
 Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
 second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
 committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and fails
-the run if it has. This check cannot tell which statement wrote, so sharing stops at the first write by any other
-statement.
+the run if it has. An earlier, unrelated write would also trigger this check, so reads no longer share a savepoint once
+the branch is known to have written.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class Written(enum.Enum):
     # Nothing has written, except possibly the plain reads themselves.
     NO = enum.auto()
 
-    # Another statement may have written, so the database must be asked before a savepoint is shared again.
+    # A statement other than these reads may have written, so the database must be asked before a savepoint is shared
+    # again.
     UNKNOWN = enum.auto()
     YES = enum.auto()
 
@@ -37,15 +38,16 @@ class SharedReads:
     def __init__(self) -> None:
         self._written = Written.NO
         self._reads = 0  # the number of successful reads in the open savepoint; 0 if none is open
-        self.is_driver_exposed = False  # the application may send statements that the library does not see
+        self.is_driver_exposed = False  # the application has the raw connection, and could write undetected
 
     def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
         """Record whether a statement has written or may have, because sharing ends with the first write."""
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:
-            # A plain read in a local transaction counts as a possible write, because users are advised to wrap any
-            # SELECT that writes in one. Its write must not be attributed to the autocommit reads that follow.
+            # A plain read in a local transaction counts as a possible write, because the error in check_rollback tells
+            # users to move reads with side effects into local transactions. A write made there must not be attributed
+            # to the autocommit reads that follow.
             self.note_possible_write()
 
     def note_possible_write(self) -> None:
@@ -77,7 +79,7 @@ class SharedReads:
         # A view's function may also have changed a setting. After a single read, the setting can simply be restored.
         if reads == 1:
             branch.restore_settings()
-        else:  # later reads would already have used a changed setting, so fail if there is one
+        else:  # fail if a setting has changed, because the later reads may have run with the wrong value
             branch.end_shared_reads()
 
     def check_rollback(self, branch: Branch) -> None:

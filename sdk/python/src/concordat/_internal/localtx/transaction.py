@@ -44,14 +44,16 @@ class Savepoint:
     """A savepoint that the application set inside a local transaction."""
 
     name: str
-    # Lets the calls and callbacks inside the savepoint find out whether it was rolled back.
+    # Records whether the savepoint was rolled back. Service calls and callbacks that originate inside the savepoint
+    # refer to this scope, because a database rollback does not undo them.
     scope: Scope
     # The number of writes that the transaction had made when the savepoint was set.
     earlier_writes: int
     # True if a statement has changed a setting since the savepoint was set.
     changed_settings: bool = False
-    # True if the transaction was suspended after such a change. On resuming, the library reapplies the settings and
-    # only then recreates the savepoint, so rolling back to it would no longer undo them.
+    # True if the transaction was suspended while changed_settings was true. When the transaction resumes, the library
+    # reapplies its settings before recreating the savepoint, so a rollback to the savepoint can no longer undo the
+    # change.
     lost_settings: bool = False
 
 
@@ -63,7 +65,7 @@ class LocalTransaction:
     """
 
     checkout: Checkout
-    # Lets the calls and callbacks inside the transaction find out whether it was rolled back. None for an
+    # Records whether the transaction was rolled back; see Savepoint.scope. None for an
     # autocommit statement.
     scope: Scope | None
     isolation: Isolation | None = None
@@ -76,25 +78,27 @@ class LocalTransaction:
     wrote: bool = False
     # In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write.
     counters: object = None
-    # True once the transaction has been counted toward the warning about too many PostgreSQL subtransactions.
+    # True once the transaction has sent a write, which makes its savepoint a PostgreSQL subtransaction. The library
+    # counts these, and warns when there are enough to slow down the server.
     sent_write: bool = False
-    # True for a simple autocommit SELECT, which leaves its savepoint open for the next one.
+    # True for a simple autocommit SELECT. Consecutive SELECTs of this kind reuse one savepoint.
     shares_savepoint: bool = False
     aborted: bool = False  # the database refuses statements until a rollback
 
-    # Sequence numbers of statements within the branch, or 0 if there has been no such statement.
+    # The branch numbers its statements in order. These are the numbers of this transaction's first read and latest
+    # statement, or 0 if there is none yet.
     first_read: int = 0
     last_statement: int = 0
-    # True if another transaction has committed a write since this one first read. A write by this one could then lose
-    # that update.
+    # True if another transaction has committed a write since this one's first read. If this one now wrote, it could
+    # overwrite the other's change (a lost update).
     stale: bool = False
     # True if another transaction may have read this one's uncommitted writes. A rollback would make that a dirty read.
     read_beside: bool = False
 
     locked_rows: bool = False  # it sent a locking read, such as SELECT FOR UPDATE
     changed_rows: bool = False  # it sent a statement that looks like a write, other than a locking read
-    # How many row-changing statements have succeeded and not been rolled back. If PostgreSQL turns the COMMIT into a
-    # rollback after an error, this shows whether anything was lost.
+    # How many row-changing statements have succeeded and not been rolled back. After an error, PostgreSQL treats COMMIT
+    # as ROLLBACK. This count shows whether that would silently discard any writes.
     kept_writes: int = 0
 
     worker: object = None  # the thread or task that sent its last statement

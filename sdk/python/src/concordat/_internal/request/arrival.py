@@ -26,7 +26,8 @@ from ..hold.relay import Emit, Worker
 from ..runtime import Asyncio, wait_for
 
 # Packages whose middleware may run before ours. A forwarded request loses whatever such middleware has set up in the
-# first worker. That is harmless for these packages, because they have not chosen a tenant or user at that point.
+# first worker. That is harmless for these packages, because none of them selects a tenant or user before our middleware
+# runs.
 _NEUTRAL_PACKAGES = {
     *("concordat", "asgiref", "django", "fastapi", "flask", "starlette", "werkzeug"),
     *("ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "whitenoise"),
@@ -47,7 +48,8 @@ _HIDDEN = "concordat.transaction"
 def hide_header(request: MutableMapping[str, Any]) -> None:
     """Remove the transaction header from a WSGI environ or an ASGI scope, before the application sees it.
 
-    If a handler forwarded it along with the other headers, the next service would prepare work that is never committed.
+    If a handler forwarded it along with the other headers, the next service would prepare its work, but the library
+    would not collect the receipts, so that work would never commit.
     """
     if "HTTP_CONCORDAT_TRANSACTION" in request:
         request[_HIDDEN] = request.pop("HTTP_CONCORDAT_TRANSACTION")
@@ -77,7 +79,7 @@ class Arrival:
     headers: Mapping[str, str]
     """All request headers, with lowercase names. Repeated headers are joined with commas."""
     read_body: Callable[[], bytes | Awaitable[bytes]] = bytes
-    """Returns the whole body. It is called only if the handler will not run."""
+    """Consumes and returns the whole body. It is called only if the handler will not run in this process."""
     threads: float | None = None
     """How many handlers this process can run concurrently, or math.inf for no limit.
 
@@ -110,9 +112,9 @@ class Arrival:
         arrival.threads = None if environ.get("wsgi.multithread") else 1
         if environ.get("wsgi.multiprocess") and _is_outermost():
             # Only workers that listen on the same address forward requests to each other. Prefer the socket's real
-            # address to SERVER_NAME and SERVER_PORT.
+            # address, because on a Unix socket the client controls SERVER_NAME and SERVER_PORT.
             address = environ.get("SERVER_NAME"), environ.get("SERVER_PORT")
-            if connection := environ.get("gunicorn.socket"):  # on a Unix socket, the client controls those two values
+            if connection := environ.get("gunicorn.socket"):  # other servers do not set this key
                 address = connection.getsockname()
             request = {key: value for key, value in environ.items() if type(value) in (str, bool, int)}
             serve = functools.partial(_serve_wsgi, app)
@@ -214,7 +216,7 @@ def _serve_asgi(
     body: bytes,
     emit: Emit,
 ) -> None:
-    """Like ``_serve_wsgi``, but run the application on the server's event loop, and block until it returns."""
+    """Run a forwarded ASGI request on the server's event loop, and block until the application returns."""
     unread = [{"type": "http.request", "body": body}]
     sent = asyncio.Event()
 

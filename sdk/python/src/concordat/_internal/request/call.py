@@ -166,7 +166,7 @@ class OutgoingCall:
             headers: The request's headers. Any credentials in them are reused for the request that ends a hold.
             transmit: Sends the request once. It is called again if the request reaches the wrong replica or a busy one.
                 It may also be called later, from another thread, to end a hold.
-            repeatable: Whether ``transmit`` can be called more than once. If not, a transaction that uses holds fails.
+            repeatable: Whether ``transmit`` can be called more than once. Must be True if the run uses holds.
             is_connect_error: Returns whether an exception from ``transmit`` means that no connection was established.
                 If the transaction has a hold, the request is then resent, because the load balancer may pick another
                 replica.
@@ -226,8 +226,8 @@ class OutgoingCall:
         if not self.redirected:
             self._finish(succeeded=answer.status < 400)
 
-        # The call can also fail the run by writing to a database that an earlier call read in a separate branch, which
-        # could lose an update.
+        # The run also fails if this call wrote to a database that an earlier call read in a separate branch, because
+        # the write may have overwritten an update made between the two calls.
         failure = failure or request.check_protected_reads()
         if not failure:
             return answer.response
@@ -300,10 +300,10 @@ class OutgoingCall:
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
-            # The run already has a branch in the service's database. If the request has no receipt for that branch, the
-            # retry loop suspects that a proxy duplicated the call, and retries. But the branch may come from this very
-            # call, as when a POST writes and then redirects to a GET. A retry would fail in the same way, so record the
-            # receipts from before the redirect.
+            # The service could not begin a branch, because the run already has one in that database. If the request has
+            # no receipt for the existing branch, the caller assumes that a proxy duplicated the call, and retries the
+            # run. But this call may itself have created that branch, as when a POST writes and then redirects to a GET.
+            # Record the POST's receipts to prevent a retry, which would fail in the same way.
             self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:

@@ -88,8 +88,9 @@ def independent() -> None:
     Independent calls block on each other's locks, cannot see each other's writes, and can lose updates. Prefer the
     caller's ``hold`` option where possible.
 
-    Call this before the first statement. A caller that shares a database with a service must call it too. Outside a
-    transaction, it does nothing. To apply it to a whole route, use the route's ``independent`` option.
+    Call this function before the first statement. If the caller uses the same database as a service, both must call
+    ``independent()``. Outside a transaction, the function does nothing. To apply it to a whole route, use the route's
+    ``independent`` option.
 
     Raises:
         RollbackOnlyError: The transaction is serializable.
@@ -112,7 +113,7 @@ def add_payload(participant: str, payload: object) -> None:
     Raises:
         NoTransactionError: No transaction is active.
         RollbackOnlyError: The transaction is serializable.
-        Error: This is a service. Only the caller can add payloads.
+        Error: The function was called in a service. Only the caller can add payloads.
     """
     request = require_request("add_payload")
     request.state.check()

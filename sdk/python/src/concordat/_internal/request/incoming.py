@@ -2,7 +2,8 @@
 
 Normally a successful request is prepared, and the response header lists the receipts that prove it. A failed request is
 rolled back. If the caller asked for a *hold*, the database transactions stay open for further calls instead. The hold
-records this call as a *step*, and the header carries a *ticket* that the next call presents to continue from it.
+records this call as a *step*, and the header carries a *ticket* that names the step. The next call presents the ticket
+to continue from that step.
 
 A service is never told the outcome. If the handler registered callbacks, the service polls the database for the outcome
 of one prepared branch, the *watched* branch.
@@ -107,11 +108,11 @@ class IncomingRequest:
 
     @property
     def failed(self) -> bool:
-        """Whether the run has failed. The caller receives the reason, so a resulting exception need not be logged."""
+        """Whether the run has failed. If so, the caller is told why, and you need not log the exception."""
         return self._request.state.failure is not None
 
     def cancel(self) -> None:
-        """Start rolling back to release locks, because the caller has disconnected. You must still call ``end``."""
+        """Start rolling back when the caller disconnects, to release locks early. You must still call ``end``."""
         failure = Failure(RollbackOnlyError, "the caller closed the connection")
         self._request.runtime.spawn(self._request.abandon(failure))
 
@@ -152,9 +153,9 @@ class IncomingRequest:
                     )
                 watched = self._check_success(status) if succeeded else None
 
-                # If the handler raised but only read, there is normally nothing to prepare. A serializable run is
-                # different, because it prepares read-only branches too. A failed handler's branches must never be
-                # prepared, so roll them back in that case.
+                # A failed handler's branches must never be prepared. The check above lets a failed handler through if
+                # it only read, which is normally safe because read-only branches are not prepared. A serializable run
+                # does prepare them, so roll them back explicitly.
                 must_roll_back = self._exception is not None and request.header.serializable and not request.hold
                 outcome = await self._settle(succeeded and not must_roll_back, watched)
 
@@ -198,7 +199,8 @@ class IncomingRequest:
         prepared = False
 
         # A call in a hold leaves its branches open and gets a new ticket. Any other request prepares or rolls back now.
-        # That includes the hold's final OPTIONS request (``header.end``), which reports the ticket as DONE.
+        # That includes the OPTIONS request with which the caller ends a hold (``header.end``). Once the hold is
+        # prepared, the response carries DONE in place of a ticket.
         if request.hold and not request.header.end:
             step, tickets, read_only = await request.suspend(request.hold, succeeded)
             await request.close()  # release the connections that never ran a statement
@@ -217,8 +219,9 @@ class IncomingRequest:
         elif not prepared:  # if the request was held successfully, its callbacks have moved to the hold
             self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
-        # Whatever the result, tell the caller which databases this request read in branches that have ended, if a later
-        # write to them could cause a lost update. Also report whether a database or service was unavailable.
+        # A database cannot prevent a lost update if the run reads in one branch and later writes in another. The caller
+        # checks for this, so always tell it which databases are at risk (``protected_reads``). Also report whether a
+        # database or service was unavailable.
         reads, unavailable = sorted(request.state.protected_reads), request.state.unavailable
         if failure := request.state.failure:
             return replace(failure.header, reads=reads, unavailable=unavailable)
@@ -241,11 +244,12 @@ class IncomingRequest:
         )
 
     def _check_success(self, status: int | None) -> Branch | None:
-        """Fail the run if a successful response is unsafe. Return the branch to poll for callbacks, if any."""
+        """Fail the run if committing is unsafe despite a successful response. Return the watched branch, if any."""
         request = self._request
         used = [branch for branch in request.branches if branch.connected]
 
-        # A handler that was expected to write but used no database and made no call may have bypassed the library.
+        # If the handler was expected to write, but the library saw no statement or call, the handler may have used an
+        # unwrapped pool or client.
         has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
         if has_no_work and self._expects_work:
             if has_wrapped.is_set():  # this may be legitimate, for example after a cache hit
@@ -297,8 +301,8 @@ class IncomingRequest:
                 logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
                 continue
 
-            # According to the database's clock, the marker's retention period has ended. Our monotonic clock can lag
-            # behind if this machine was suspended.
+            # According to the database's clock, the marker's retention period has ended. This can happen before
+            # ``marker_ends``, because our monotonic clock falls behind while this machine is suspended.
             if outcome == "expired":
                 break
 

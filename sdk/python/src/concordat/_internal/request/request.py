@@ -1,9 +1,9 @@
 """A request: the work of one handler, or of one run of a caller's function.
 
 A request opens one database transaction (a *branch*) per pool. It normally ends with ``vote``, which prepares the
-branches and obtains a *receipt* for each. If the caller asked for a *hold*, a service ends with ``suspend`` instead,
-which leaves the branches open for the next call. The hold records the call as a *step*, and the response carries a
-*ticket* that the next call presents to continue from that step.
+branches and obtains a *receipt* for each. If the caller asked for a *hold*, a service's request ends with ``suspend``
+instead, which leaves the branches open for the next call. The hold records the call as a *step*, and the response
+carries a *ticket* that the next call presents to continue from that step.
 
 A request also collects the receipts and tickets that its own calls return. Before the transaction can commit, every
 hold must be prepared, at which point receipts replace its ticket.
@@ -76,8 +76,8 @@ class Request:
         self.state.in_caller = self.is_caller
         # A service tells its caller which databases it has read, so that the caller can detect a later write that could
         # lose an update (see ``check_protected_reads``). This is unnecessary when a hold is being prepared, because no
-        # write can follow. It is also unnecessary in a serializable run, which keeps all its branches until the
-        # decision.
+        # write can follow. It is also unnecessary in a serializable run, where even read-only branches are prepared and
+        # checked for conflicts.
         self.state.reports_reads = not self.is_caller and header.end != "prepare" and not header.serializable
 
         # The request's branches. Each is wrapped in a Scheduler, which shares the branch's connection among the
@@ -90,8 +90,8 @@ class Request:
         self.calls_in_progress = 0
         # Whether a called service has written, or a payload was added.
         self.wrote_elsewhere = False
-        # True if some outgoing call's reads cannot be checked for serialization conflicts, for example because the
-        # service rolled back (L17).
+        # In a serializable run, each branch's reads are *validated* (checked for conflicts) when it is prepared (L17).
+        # True if a called service's reads will miss that check, for example because the service rolled back.
         self.has_unvalidated_reads = False
 
         self.hold: Hold | None = None  # the hold that keeps this request's branches for the next call
@@ -100,7 +100,7 @@ class Request:
         # The tickets that this request's calls returned. A service passes them back to its own caller.
         self.changed_tickets: Tickets = {}
         self.begun_holds: list[RemoteHold] = []  # downstream holds that this request must prepare or drop
-        self.unwanted_holds: list[RemoteHold] = []  # to drop: a service wrote, then redirected to a URL that failed
+        self.unwanted_holds: list[RemoteHold] = []  # holds to drop because following their redirect failed
         # With holds, calls wait in this queue, because each needs the tickets that the previous one returns.
         self.call_queue = WaitQueue()
 
@@ -108,14 +108,15 @@ class Request:
 
         # A Scope represents one of the application's local transactions or savepoints.
         self.open_scopes: set[Scope] = set()
-        # The scopes during which another service wrote or a payload was added. If one rolls back, the run fails.
+        # The scopes during which another service wrote or a payload was added. A local rollback cannot undo that work,
+        # so the run fails if one of these scopes rolls back.
         self._scopes_with_remote_writes: set[Scope] = set()
         # Each callback, with the scopes in which it was registered.
         self._callbacks: list[tuple[PendingCallback, set[Scope]]] = []
 
         # State and hooks for the adapters.
         self.storage: dict[object, Any] = {}
-        self.after_run: list[Callable[[bool], Awaitable[None]]] = []  # in a caller; told whether the run committed
+        self.after_run: list[Callable[[bool], Awaitable[None]]] = []  # in a caller; called with True after a commit
         self.after_response: list[Callable[[], object]] = []  # in a service; called when the request has ended
         self.retry_obstacle = ""  # why a retry would behave differently from this run, or ""
 
@@ -145,8 +146,8 @@ class Request:
         if hold:
             lease = functools.partial(lease_for_hold, self.state, database, hold.max_holds, lease)
 
-        # A caller holds no locks if it has no other branch and has made no calls. Its wait for a connection cannot be
-        # part of a deadlock, so it is allowed to wait longer.
+        # If a caller has no other branch and has made no calls, its run has no locks yet. Its wait for a connection
+        # cannot be part of a deadlock, so it is allowed to wait longer.
         scheduler.branch.connect(lease, holds_no_locks=self.is_caller and len(self.schedulers) == 1 and not self.called)
         return scheduler
 
@@ -175,8 +176,9 @@ class Request:
         """Fail the run if it has read a database in one branch and written to it in another (L3).
 
         Suppose one call reads a balance at REPEATABLE READ in PostgreSQL, and a second call writes the new balance. The
-        application expects that level to detect a concurrent update, so the library calls the read *protected*. But the
-        first call's branch has already ended, and the database would let the second call overwrite the update.
+        application expects that isolation level to detect a concurrent update, so the library calls the read
+        *protected*. But the first call's branch has already ended, and the database would let the second call overwrite
+        the update.
 
         Return the recorded failure, or None if the check passes.
         """
@@ -212,7 +214,7 @@ class Request:
     def add_callback(self, callback: Callback, scopes: Iterable[Scope] = (), on_rollback: bool = False) -> None:
         """Register a callback that runs if the run commits and none of the scopes rolled back.
 
-        With ``on_rollback``, it runs in the opposite case.
+        With ``on_rollback``, it runs instead if the run or any of the scopes rolls back.
         """
         self.state.check()
         for decorate in callback_decorators:
@@ -322,8 +324,8 @@ class Request:
         """Reject all further statements and calls."""
         with self.state.mutex:
             self.state.ended = True
-            # An unfinished call may already have received a response, such as a redirect. The reads behind that
-            # response will not be checked for serialization conflicts.
+            # An unfinished call may already have returned data, for example in a redirect. Its service's reads will not
+            # be checked for serialization conflicts.
             self.has_unvalidated_reads |= self.calls_in_progress > 0
             if succeeded and self.calls_in_progress:  # the call's receipts would arrive too late
                 self.state.forbid("a call is still in progress: wait for all calls before you return")
@@ -343,8 +345,8 @@ class Request:
             # ``ending_transactions`` ends any local transactions that are still open, and locks the connection.
             prepare(branch, self.schedulers[branch.database].ending_transactions())
 
-        # Release this branch's locks without waiting for the other branches. A serializable prepare can wait for a
-        # concurrent transaction, and that transaction may in turn be waiting for this branch (L17).
+        # If the run has failed, roll this branch back immediately to avoid a deadlock. In a serializable run, another
+        # branch's prepare may be waiting for a concurrent transaction that is itself waiting for this branch (L17).
         if self.state.failure and self.header.serializable:
             branch.end(commit=False)
 
@@ -369,9 +371,9 @@ class Request:
 
     async def _conclude(self, succeeded: bool) -> bool:
         """Make the request's result final, and roll back unless it is a success."""
-        # Any holds that are still listed must be rolled back. A service waits for the rollbacks, whose responses list
-        # the databases that were read. The caller needs that list for ``check_protected_reads``, because it may
-        # continue after this request fails.
+        # Roll back any downstream holds that this request is still responsible for. A service waits for the rollbacks,
+        # whose responses list the databases that were read. The caller needs that list for ``check_protected_reads``,
+        # because it may continue after this request fails.
         if not self.is_caller:
             await drop_and_continue(self.state, self.unwanted_holds, self.runtime)
             await drop_and_continue(self.state, self.begun_holds, self.runtime)

@@ -1,6 +1,6 @@
 """The middleware's service-wide and per-route options (L11).
 
-A caller that includes a route in its transaction decides whether the route's writes commit, so each route must opt in.
+Joining a transaction lets the caller decide whether a route's writes commit, so each route must opt in.
 Several options concern *holds*, in which the service keeps its database transaction open between calls.
 """
 
@@ -29,8 +29,8 @@ class Route(TypedDict, total=False):
 
     A route can join a serializable transaction only if it declares "SERIALIZABLE"; see ``concordat.Client.run``. The
     option does not affect requests outside a transaction. PostgreSQL detects serialization conflicts only among
-    SERIALIZABLE transactions, so before you declare that level there, switch all code that writes to the route's tables
-    to SERIALIZABLE.
+    SERIALIZABLE transactions, so before you declare that level for a route that uses PostgreSQL, switch all code that
+    writes to the route's tables to SERIALIZABLE.
     """
     independent: bool
     """Allows a request to use a database that its transaction already uses, as when two services share one.
@@ -60,7 +60,7 @@ class ServiceOptions(Route, total=False):
     The default is three quarters of the pool's size, or 8 if the pool is unlimited.
     """
     threads: int
-    """The number of request threads per process. Required for holds under WSGI, which does not expose it."""
+    """The number of request threads per process. Holds need this under WSGI, where it cannot be detected."""
     routes: Mapping[str, Route]
     """The participating routes, keyed by patterns such as "/orders/*" or "POST /bookings". The first match applies.
 
@@ -92,8 +92,8 @@ def normalize(path: str) -> str:
 def has_dot_segment(path: str) -> bool:
     """Return whether the path contains a "." or ".." segment.
 
-    Only some routers resolve these, so "/orders/../login" could reach a route that does not participate in
-    transactions.
+    Some routers resolve these segments and others do not. "/orders/../login" could therefore match the pattern
+    "/orders/*" but reach the login handler, which has not opted in to transactions.
     """
     return not {".", ".."}.isdisjoint(normalize(path).split("/"))
 

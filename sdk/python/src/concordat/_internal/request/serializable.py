@@ -120,11 +120,11 @@ def confirms_level(request: Request, keeps_work: bool) -> bool:
     """Return whether a service may put the confirmation in its response to this request.
 
     ``keeps_work`` is True if the request's branches were prepared, or stay open in a hold to be prepared later. Their
-    reads are validated in both cases. If it is False, the request was rolled back, and qualifies only if it cannot have
-    read anything: it used no database and called no service.
+    reads are validated in both cases. If it is False, the request was rolled back, and the response can be confirmed
+    only if the request cannot have read anything: it used no database and called no service.
 
-    A request that has itself received an unconfirmed response never qualifies, because its result may be based on that
-    response.
+    A request that has itself received an unconfirmed response never confirms its own, because its result may be based
+    on unvalidated reads.
     """
     had_work = bool(request.schedulers) or request.called
     return request.header.serializable and not request.has_unvalidated_reads and (keeps_work or not had_work)

@@ -6,8 +6,7 @@ an ordinary request, or is rejected. See rules L11, H1, H4 and H7 in docs/design
 The caller may ask for a *hold*, in which the service keeps its database transaction open between calls. Later calls
 then carry a *ticket*, which names the process with the open connection (the *holder*) and the previous call (the
 *step*). If a call reaches any other process, that process forwards it or asks the sender to resend it. A final OPTIONS
-*request either prepares
-the hold or *drops* it, which rolls it back.
+request either prepares the hold or *drops* it, which rolls it back.
 
 Holds also require admission control. If all of a server's threads were waiting for a row that a hold has locked, none
 would be left to serve the call that releases the lock. ``holder.budget`` therefore counts the threads in use, and a
@@ -92,7 +91,7 @@ def _join_test(run: Request, route: RouteEntry, method: str, path: str) -> Incom
 class Service:
     """The framework-independent core of a middleware. Invalid options raise ValueError or TypeError.
 
-    Like all of ``concordat.adapters``, this class is unstable.
+    Like the rest of ``concordat.adapters``, this class is not a stable API.
     """
 
     def __init__(self, **options: Unpack[ServiceOptions]) -> None:
@@ -178,8 +177,8 @@ class Service:
             - None for an ordinary request, or if the route ignores transactions. Run the handler inside
                 ``concordat.outside()``, because the server may have leaked another request's context.
 
-        An ordinary request nested inside a transactional one means that the middleware is installed twice, and fails
-        the run.
+        If a request without the header arrives while an outer middleware is serving it in a transaction, the middleware
+        has been installed twice, and the run fails.
         """
         if arrival is None:
             return self._ordinary(method.upper(), path)
@@ -350,11 +349,11 @@ class _Admission:
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
         """Admit a request whose work is prepared as soon as its handler returns.
 
-        ``advice`` explains why there is no hold. It appears in the error if the run turns out to have a branch in the
-        same database already.
+        Without a hold, the request fails if the run already has a branch in the same database. ``advice`` is added to
+        the resulting error to explain why there is no hold.
         """
-        # Even a process without holds needs a free thread if it may have to forward calls to another worker's hold.
-        # ``worker.blocks`` means that forwarding occupies a server thread, as it does under WSGI.
+        # A call for another worker process's hold may arrive here and need forwarding. If forwarding occupies a server
+        # thread (``worker.blocks``), as under WSGI, keep a thread free even if this process has no holds.
         worker = self.arrival._worker
         may_have_to_forward = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
         if not self.holder.budget.admit_request(self.signature, self._threads, may_have_to_forward):
@@ -371,8 +370,8 @@ class _Admission:
             request.state.forbid(f"this service cannot hold transactions open, because {obstacle}")
             return await self._end_without_handler(request)
 
-        # Reserve a thread for forwarding. If every worker used all its threads for new holds, none could forward calls
-        # to the hold whose locks they are waiting for.
+        # Reserve a thread for forwarding. Otherwise, new holds could occupy every thread while they wait for an older
+        # hold's locks, leaving none to forward the calls that would let the older hold finish.
         worker = self.arrival._worker
         threads = max(2, self._threads - 1) if worker and worker.blocks else self._threads
         if self.service._stopping or not self.holder.budget.admit_hold(self.signature, threads):
@@ -405,7 +404,7 @@ class _Admission:
     async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
         """Admit a later call to a hold in this process, or handle the request that prepares the hold."""
         request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
-        if not hold:  # a new branch would not see the work of the earlier calls
+        if not hold:  # do not begin a new hold, which would lack the work of the earlier calls
             request.state.fail(lost_hold("the service rolled back the earlier calls of this transaction"))
             return await self._end_without_handler(request)
 
@@ -494,6 +493,6 @@ class _Admission:
         return text_reply(429, problem, self.signature.sign_response("busy"))
 
     async def _read_body(self) -> bytes:
-        """Read the body, because unread data can make the server reset the connection and lose the reply."""
+        """Read the request body. Otherwise the server may reset the connection before the sender gets the reply."""
         body: bytes = await resolve(self.arrival.read_body())
         return body

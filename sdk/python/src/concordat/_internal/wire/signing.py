@@ -87,13 +87,13 @@ class TransactionHeader:
     timeout_ms: int
     lock_timeout_ms: int
     expires_ms: int  # Unix time, according to the caller's clock
-    # If the caller asked services to keep their database transactions open between calls (holds), this contains a
-    # ticket that identifies each hold so far, and is empty on the first call. Otherwise it is None.
+    # One ticket for each hold (a database transaction that a service keeps open between calls). Empty if the run has no
+    # holds yet, and None if the caller did not ask for holds.
     tickets: Tickets | None = None
     # Set in the request that ends a hold: "prepare" to prepare its work, or "drop" to roll it back.
     end: str = ""
-    # True if the sender's HTTP client would follow a redirect and lose its receipts, so the handler must not redirect.
-    # This library honors the flag, but never sends it.
+    # True if the handler must not redirect, because the sender's HTTP client would follow the redirect and discard the
+    # receipts in that response. This library honors the flag, but never sends it.
     no_redirect: bool = False
     serializable: bool = False  # the caller has asked for a transaction that is serializable across databases (L17)
 
@@ -141,7 +141,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
 
     header = _parse(signed)
 
-    # Also reject an expiry time that is further in the future than the maximum timeout plus the allowed clock skew.
+    # Reject an expired header, and one that expires later than the maximum timeout and clock skew can explain.
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "

@@ -6,7 +6,7 @@ therefore uses that same wrapper, and swaps out only its driver connection and i
 
 - The wrapper *lends* its driver connection, including the session's settings, to the branch, and gets it back
   afterwards.
-- Inside a run, the wrapper exposes a second transaction state, in which transactions become savepoints.
+- Inside a run, attributes such as ``in_atomic_block`` have separate values, and transactions become savepoints.
 - Other work on the thread, such as code in ``concordat.outside()``, sees the original state, and opens another
   connection if it needs one.
 
@@ -196,12 +196,12 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
     def _init_mixin(self) -> None:
         self._concordat_dialect = _DIALECTS.get(self.vendor, UNSUPPORTED)
-        # The loan whose connection should return to this wrapper, or None if there is none or it was detached.
+        # The outstanding loan of this wrapper's connection, or None if nothing is lent or the loan was detached.
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
-        self._last_request: Request | None = None  # the request that last used the session
-        # The SET statements that ran on the wrapper's own connection outside a run. They are tracked because later
-        # calls in a hold run on the first call's connection, whose settings may differ.
+        self._last_request: Request | None = None  # the library's Request that last used this wrapper, if any
+        # The SET statements that ran on the wrapper's own connection outside a run. In a hold, later calls use the
+        # first call's connection instead of their own, so the library must know which settings each call expects.
         self._session_changes = SessionChanges()
         # While ``_connect_within`` is running, the pool checkout timeout in seconds.
         self._pool_wait: float | None = None
@@ -235,8 +235,9 @@ class _Mixin(_Backend):  # type: ignore[misc]
         scheduler = request.join(database, lambda wait: _Loan(self, database, request, wait).lease)
         branch = scheduler.branch
 
-        # A later call in a hold gets the first call's connection. Once per call, give it the settings that this
-        # thread's own connection would have had, such as a tenant. ``lease.pooled`` is the FirstSession that does this.
+        # A later call in a hold gets the first call's connection. Once per call, apply the settings that this thread's
+        # own connection would have had, such as the tenant. ``lease.pooled`` is a FirstSession, which describes how the
+        # first call set up the connection.
         if branch.held and branch not in request.storage:
             request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
@@ -251,7 +252,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         _state(self).update(
             _blank_state(), connection=Connection(request, scheduler, autocommit), autocommit=autocommit
         )
-        self._notice_other_session()  # connecting may have run statements as outside work
+        self._notice_other_session()  # connecting may have cached session state from outside the run
 
     def close(self) -> None:
         if not current():
@@ -260,7 +261,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
             return
 
         super().close()
-        # Close the ordinary connection too, because a thread that is exiting calls close only once.
+        # That closed only the run's connection. Close the one that the wrapper uses outside the run too, because a
+        # thread that is exiting calls close only once.
         with Bound(OUTSIDE):
             if not self.in_atomic_block:
                 self.close()
@@ -285,12 +287,12 @@ class _Mixin(_Backend):  # type: ignore[misc]
             super()._close()
 
     def temporary_connection(self) -> Any:
-        if current():  # Django would close a connection that it believes it has just opened
+        if current():  # connect first, because Django closes the connection afterwards if it had to open it
             self.ensure_connection()
         return super().temporary_connection()
 
     def set_autocommit(self, autocommit: bool, *args: Any, **options: Any) -> None:
-        if current():  # drop the argument that makes SQLite send BEGIN
+        if current():  # omit the other arguments, which can make SQLite (in test mode) send a real BEGIN
             super().set_autocommit(autocommit)
         else:
             # Django switches autocommit at both ends of an outermost atomic block. Start a new list of rollback hooks,
@@ -339,7 +341,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         return super().cursor(*args, **options)
 
     def chunked_cursor(self) -> Any:
-        if current():  # a transaction with a WITH HOLD cursor cannot be prepared
+        if current():  # Django may declare the cursor WITH HOLD, which would make PREPARE TRANSACTION fail
             return self.cursor()
         self._notice_other_session()
         return super().chunked_cursor()
@@ -349,7 +351,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
         For example, django-tenants remembers that it has set the search path, and does not set it again. After a
         switch, however, the wrapper may have a different connection, or the SET may have been rolled back. Backends
-        clear such caches in ``close``, so this method calls ``close``, after hiding the connection to keep it open.
+        clear such caches in ``close``, so this method calls it with ``connection`` temporarily set to None, which
+        leaves the real connection open.
         """
         request = current()
         if request is self._last_request:
@@ -366,7 +369,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
                 state.update(saved)
 
     def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
-        """Inside a run, postpone the hook further, from the end of its atomic block to the global commit."""
+        """Inside a run, defer the hook until the global commit, rather than the end of the atomic block."""
         if (request := current()) and callable(func):
             super().on_commit(lambda: request.add_callback(func))  # Django drops it if its block rolls back
         else:
@@ -446,7 +449,8 @@ class _Loan:
         connection, self._session_changes = wrapper.connection, wrapper._session_changes
 
         if request.in_test_mode and (wrapper.in_atomic_block or database.dialect is UNSUPPORTED):
-            # Share the connection, because another one would not see the test's transaction or in-memory database.
+            # Let the wrapper keep using the connection during the loan. A second connection would not see the test's
+            # uncommitted data or in-memory database.
             self.lease = Lease(connection, lambda: None, lambda: None, in_transaction=wrapper.in_atomic_block)
             return
 
@@ -456,7 +460,8 @@ class _Loan:
         if request.hold:
             self.lease.pooled = FirstSession(wrapper, was_open)
             # The application has run a SET on this connection, and will probably undo it when the request ends. By then
-            # the thread has a different connection, so this one keeps the setting, and must not be reused.
+            # the hold owns this connection, so the reset will go to a different one. This connection would keep the
+            # setting, so discard it when the hold ends.
             if self._session_changes:
                 self.lease.release = self._discard
 
@@ -472,8 +477,9 @@ class _Loan:
         # return to the pool.
         if wrapper._loan_lock.acquire(blocking=False):
             try:
-                # If outside work has opened a second connection meanwhile, replace that one, but only if it is idle.
-                # It is known to be idle only if this is the wrapper's own thread and no transaction is open.
+                # If outside work has opened a second connection meanwhile, swap the lent connection back in only if the
+                # second is idle. That is certain only when this code runs on the wrapper's own thread and no
+                # transaction is open.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
@@ -492,7 +498,7 @@ class _Loan:
         self._database.discard(self.lease.connection)
 
     def _note_loss(self) -> None:
-        """Prevent retries if the caller has lost its original connection, and with it the session settings."""
+        """Prevent retries after the caller loses its connection, because they would run without its settings."""
         if self.lease.borrowed:
             self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
 
@@ -551,7 +557,7 @@ _aliases: dict[object, _Alias] = {}
 
 
 def _database(wrapper: _Mixin) -> _Alias:
-    # Some applications point an alias at the database of each tenant in turn. Each database gets its own branch.
+    # Some applications switch one alias between their tenants' databases. Each database gets its own branch.
     key = wrapper.alias, *(wrapper.settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER"))
     database = _aliases.get(key) or _aliases.setdefault(key, _Alias(wrapper))
     database.settings = dict(wrapper.settings_dict)  # a password may have been renewed
@@ -610,7 +616,7 @@ def _copy(backend: Any, attributes: dict[str, Any]) -> Any:
     """Clone a wrapper without its connection, keeping any attributes that a backend or extension has added."""
     wrapper = backend.__new__(backend)
     vars(wrapper).update({name: value for name, value in attributes.items() if not inspect.isroutine(value)})
-    vars(wrapper).pop("wrap_database_errors", None)  # like the methods above, it is bound to the original wrapper
+    vars(wrapper).pop("wrap_database_errors", None)  # this cached property is bound to the original wrapper
 
     BaseDatabaseWrapper.__init__(wrapper, attributes["settings_dict"], attributes["alias"])
     if isinstance(wrapper, _Mixin):

@@ -2,8 +2,8 @@
 
 The middleware runs the view in the caller's transaction, prepares its database work, and adds the proof (the receipts)
 to the response headers. If the caller asked for a *hold*, the work instead stays open for further calls. If one of
-those calls reaches another worker process, it is forwarded to this one. The module also detects exceptions that Django
-turns into responses, so that a failed view's writes never commit.
+those calls reaches the wrong worker process, it is forwarded to the worker that owns the hold. The module also detects
+exceptions that Django turns into responses, so that a failed view's writes never commit.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ class Middleware:
             with incoming.context():
                 response = self._get_response(request)
         except BaseException:
-            # Django normally turns exceptions into responses before they get here. This one propagates, so roll back
-            # without a response.
+            # Django normally turns exceptions into responses before they get here. An exception that does get here goes
+            # to the server, so roll back without sending a response.
             incoming.end(None, responds=False)
             raise
 
@@ -114,7 +114,7 @@ class Middleware:
         """Describe the request and its server for Service, or return None if there is no transaction header."""
         if not Arrival.has_header(request.scope if isinstance(request, ASGIRequest) else request.META):
             return None
-        _watch_rest_framework()  # doing this at startup would change the application's import order
+        _watch_rest_framework()  # importing REST framework at startup would change the application's import order
 
         if isinstance(request, ASGIRequest):  # Django starts a thread per ASGI request, so threads are unlimited
             loop = asyncio.get_running_loop() if self._async else async_to_sync(_server_loop)()
@@ -142,7 +142,7 @@ def _default_name() -> str:
 
 
 def _hide_header(request: HttpRequest) -> None:
-    """Remove the transaction header from everywhere that a view could find it and forward it to another service."""
+    """Remove every copy of the transaction header, so that a view cannot forward it to another service."""
     if "HTTP_CONCORDAT_TRANSACTION" not in request.META:
         return
 
@@ -198,7 +198,8 @@ def _watch_exceptions() -> None:
 
     got_request_exception.connect(report, weak=False)
 
-    # If an inner middleware's process_exception returns a response, Django skips both the signal and our middleware.
+    # If an inner middleware's process_exception returns a response, Django neither sends the signal nor passes the
+    # exception to our middleware. Patch the method that calls those hooks, so that the exception is still detected.
     original = BaseHandler.process_exception_by_middleware
 
     @functools.wraps(original)
@@ -210,9 +211,10 @@ def _watch_exceptions() -> None:
 
 
 def _check_rest_framework() -> None:
-    """Require Django REST framework 3.x, which documents APIView.handle_exception.
+    """Check that Django REST framework, if installed, is version 3.x.
 
-    Other versions might handle exceptions without the library noticing.
+    The library detects exceptions by patching APIView.handle_exception, which is a documented API in 3.x. Other
+    versions might bypass that method.
     """
     if importlib.util.find_spec("rest_framework"):
         version = importlib.import_module("rest_framework").VERSION
@@ -265,9 +267,9 @@ def _response(request: HttpRequest, reply: Reply) -> HttpResponse:
 
 
 def _delay_stop(request: HttpRequest, response: HttpResponseBase, callbacks_done: Future[None] | None) -> None:
-    # Django has no graceful shutdown hook, but an ASGI server waits for unfinished requests, so keep this one open
-    # until its callbacks are done. That is harmless: the response has been sent, and the request has its own thread. A
-    # WSGI process waits for callbacks at exit instead.
+    # Pending callbacks must finish before the server stops, but Django has no graceful shutdown hook. An ASGI server
+    # does wait for unfinished requests, so keep this request open until its callbacks are done. That is harmless: the
+    # response has been sent, and the request has its own thread. A WSGI process waits for callbacks at exit instead.
     if callbacks_done and isinstance(request, ASGIRequest):
         _after_close(response, callbacks_done.result)
 

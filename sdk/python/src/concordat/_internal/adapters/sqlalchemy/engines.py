@@ -134,7 +134,8 @@ class _Engine(Database):
         super().__init__(_DRIVERS.get(engine.driver, UNSUPPORTED), participant, _refusal(engine))
         self.engine = engine
         self.delay_commit_listeners = delay_commit_listeners
-        # If ``may_route`` is true, the server, database and user that the first connection reached.
+        # The server, database and user of the first connection. Recorded only if later checkouts could be routed
+        # elsewhere (see ``may_route``), so that they can be compared with it.
         self._destination: object = None
         if engine.url.database:
             self.address = "sqlalchemy", engine.url.host, engine.url.port, engine.url.database
@@ -261,9 +262,10 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
     """Return a new proxy for the request's branch, acquiring the real connection on first use."""
     if database.may_route:
-        # Each request may reach a different database, so it needs its own copy of what the library has cached. Within a
-        # request, all checkouts get the first connection. That would be wrong if the application had switched tenants
-        # in the meantime, so open a trial connection and let ``lease`` verify that it reaches the same database.
+        # Each request may reach a different database, so it needs its own copy of ``database``, which caches the
+        # destination. Within a request, all checkouts get the first connection. That would be wrong if the application
+        # had switched tenants in the meantime, so open a trial connection and let ``lease`` verify that it reaches the
+        # same database.
         database = (request.hold or request).storage.setdefault(database, copy.copy(database))
         if database._destination:
             try:
@@ -317,9 +319,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
 
-    # This is the hold's very first checkout, so the real pool has just called the listeners. If they expect a new
-    # connection each time, they cannot configure this one for a second call. Setting ``unrestorable_session`` makes
-    # that call fail with the message below.
+    # This is the hold's very first checkout, so the real pool has just called the listeners. A NullPool's listeners
+    # expect a new connection each time, so they cannot reconfigure this one for the hold's next call. Setting
+    # ``unrestorable_session`` makes that call fail with the message below.
     if begins_call and not branch.held:
         states[record] = _ListenerState.of(connection)
         if _configures_new_connections(pool):
@@ -335,8 +337,8 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             pool.dispatch.checkin(connection, record)
 
     # In PostgreSQL, the library resets the session after each call to its state at the first checkout. A listener may
-    # have noted in ``connection.info`` which tenant it last set, in order to skip a redundant SET. Reset those notes as
-    # well, so that they match the session.
+    # have noted in ``connection.info`` which tenant it last set, in order to skip a redundant SET. Reset ``info`` and
+    # ``record_info`` too, or the listener could skip a SET that is now needed.
     state, restores_settings = states[record], branch.saves_settings
     if begins_call and restores_settings:
         for actual, saved in (connection.info, state.info), (connection.record_info, state.record_info):
@@ -353,8 +355,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
         raise request.state.forbid(f"a pool listener failed on the held session: {error}") from error
 
-    # In MariaDB and MySQL, a SET normally rules out further calls, because the library cannot undo it. The listeners'
-    # statements are exempt, since the listeners undo their own changes, as they do between any two requests.
+    # In MariaDB and MySQL, a SET normally makes the hold's next call fail, because the library cannot undo the change.
+    # The listeners' statements are exempt, since the listeners undo their own changes, as they do between any two
+    # requests.
     if not restores_settings:
         branch.unrestorable_session, states[record] = unrestorable, _ListenerState.of(connection)
 
@@ -364,8 +367,8 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
     """Run pool listeners so that they find a MariaDB or MySQL session in the state in which they left it.
 
     At the end of each call, the library resets user variables to their values at the first checkout. Suppose a listener
-    sets @tenant for call 1, and clears it for call 2. The reset brings back call 1's tenant, and the listener,
-    believing that the variable is already clear, leaves it in place for call 3. To prevent that, the listeners'
+    sets @tenant for call 1, and clears it for call 2. The reset after call 2 restores call 1's tenant. The listener
+    assumes that the variable is still clear, so call 3 runs as the wrong tenant. To prevent that, the listeners'
     statements are recorded, and replayed at the start of each call.
     """
     branch = connection.branch
@@ -404,7 +407,7 @@ class PooledConnection(Connection):
     def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
         super().__init__(request, scheduler, autocommit)
         self.is_valid = True
-        self.session_scope: Scope | None = None  # the scope of the session that opened this connection
+        self.session_scope: Scope | None = None  # tracks the calls made in the owning ORM session's transaction
         # Called after each local commit, so that the session's commit listeners can be postponed.
         self.after_commit: Callable[[], None] | None = None
         # The transaction that the latest ``rollback`` ended, for ``_close_special``.
@@ -412,7 +415,8 @@ class PooledConnection(Connection):
 
         self._pooled = pooled = self.branch.lease.pooled
         self.info, self.record_info = pooled.info, pooled.record_info
-        # Finalize callbacks can be ignored: they reset options that are discarded with this object anyway.
+        # SQLAlchemy registers finalize callbacks to reset connection options at checkin. They need not run, because the
+        # options are set on this proxy and discarded with it.
         self._connection_record = SimpleNamespace(finalize_callback=[], starttime=pooled._connection_record.starttime)
 
     @property
@@ -437,9 +441,10 @@ class PooledConnection(Connection):
     def rollback(self) -> None:
         """Roll back the local transaction, and record whether the calls made inside it must not commit.
 
-        If the application calls a service that writes and then rolls back, the run must fail, because the service's
-        write cannot be undone. A Scope records both facts, as ``has_remote_writes`` and ``rolled_back``. However,
-        SQLAlchemy also rolls back when a session is merely closed, which is harmless if the session only read.
+        Suppose that the application calls a service, the service writes, and the application then rolls back its local
+        transaction. The run must fail, because that rollback cannot undo the service's write. A Scope records the write
+        as ``has_remote_writes`` and the rollback as ``rolled_back``. However, SQLAlchemy also rolls back when a session
+        is merely closed, and that must not fail the run if the session only read.
         """
         transaction = self._rolled_back = self._transaction
         if not (transaction and transaction.scope and self.session_scope):

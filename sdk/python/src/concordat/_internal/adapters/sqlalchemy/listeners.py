@@ -31,7 +31,7 @@ _REMEDY = (
 
 
 def _snapshot(value: Any, depth: int = 3) -> Any:
-    """Copy the containers, but not the objects in them."""
+    """Copy a dict, list or set, recursing into dict values up to ``depth`` levels. Other objects are shared."""
     if not depth or not isinstance(value, dict | list | set):
         return value
     result = copy.copy(value)
@@ -59,7 +59,7 @@ class RollbackListeners:
     """A session's rollback listeners for one request, called once if the run rolls back after a local commit."""
 
     def __init__(self, request: Request, session: Session, own: Callable[[Session], None]) -> None:
-        """``own`` is the library's own rollback listener, which must not be called again later."""
+        """``own`` is the library's rollback listener, which is excluded from the deferred listeners."""
         self._request = request
         self._session = session
         self._own = own
@@ -117,8 +117,8 @@ class CommitListeners:
         ``delay_commit_listeners=True``.
         """
         dispatch: Any = self._session.dispatch
-        # This is called once for each connection that commits. Do nothing if another of the session's connections has
-        # already done the swap, or if the connection is being used after its session has ended.
+        # This method is called once for each connection that commits. Do nothing if another of the session's
+        # connections has already done the swap, or if the connection is being used after its session has ended.
         if self._suspended is not None or not self._session.in_transaction():
             return
 
@@ -127,7 +127,7 @@ class CommitListeners:
         def delay(session: Session) -> None:
             self.restore()
             self._own(session)
-            if not self._request.state.ended:  # after the request has ended, a commit only closes a read transaction
+            if not self._request.state.ended:  # a commit after the request has ended has no writes to announce
                 self._delay(listeners, on_loop, declared)
 
         if listeners := [listener for listener in dispatch.after_commit if listener is not self._own]:
@@ -147,7 +147,7 @@ class CommitListeners:
                 "the session has after_commit listeners, which would run although the transaction may still roll back: "
                 f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True instead"
             )
-        if self._request.state.failure:  # an exception here would leave the session in the middle of its commit
+        if self._request.state.failure:  # do not raise, which would leave the session in the middle of its commit
             return
 
         # SQLAlchemy is about to expire the session's objects. Save their attributes for the listeners to read.

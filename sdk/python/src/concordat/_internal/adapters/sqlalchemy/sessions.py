@@ -36,8 +36,8 @@ class _Sessions:
 
     def __init__(self, request: Request) -> None:
         self.request = request
-        # The sessions that have begun a transaction in this request, each with the application's after_commit
-        # listeners, which are postponed until the global commit.
+        # Maps each session that has begun a transaction in this request to the application's after_commit listeners,
+        # which may have to be postponed until the global commit.
         self.begun: dict[Session, CommitListeners] = {}
         # The objects that were flushed. The value is True for an insert, and False for an update.
         self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()
@@ -53,8 +53,8 @@ class _Sessions:
     def join_test(self, connection: Connection) -> bool:
         """Return whether a test has bound one of the sessions to this connection, and if so, let the run use it.
 
-        Test fixtures commonly do that in order to roll everything back afterwards. The run becomes a savepoint in the
-        fixture's transaction.
+        A test fixture commonly binds sessions to its own connection, so that it can roll back all their work after the
+        test. The run becomes a savepoint in the fixture's transaction.
         """
         if connection not in self._test_connections and any(session.bind is connection for session in list(self.begun)):
             query(connection.connection, "SAVEPOINT concordat_run")
@@ -87,8 +87,8 @@ class _Sessions:
                     query(connection.connection, "ROLLBACK TO SAVEPOINT concordat_run")
                 query(connection.connection, "RELEASE SAVEPOINT concordat_run")
 
-        # SQLAlchemy needs a greenlet for I/O on an async connection. Only the test's connections need checking, because
-        # the branches have already released theirs.
+        # SQLAlchemy needs a greenlet for I/O on an async connection. ``reset`` can perform I/O only on the test's
+        # connections, because the branches have already released theirs.
         if any(connection.dialect.is_async for connection in self._test_connections):
             await util.greenlet_spawn(reset)
         else:
@@ -101,15 +101,16 @@ class _Sessions:
                 if not committed:
                     session.rollback()
                     session.expire_all()
-                elif session.in_transaction():  # it only read, so end it without expiring the loaded objects
+                elif session.in_transaction():  # the transaction only read, so end it without expiring any objects
                     expire, session.expire_on_commit = session.expire_on_commit, False
                     try:
                         session.commit()
                     finally:
                         session.expire_on_commit = expire
 
-            # After a local commit, SQLAlchemy considers these objects saved, although their rows have now been rolled
-            # back. Remove the inserted ones from their sessions, and remember all of them for ``_refuse_undone``.
+            # If the run failed after a local commit, SQLAlchemy still considers the flushed objects saved, although
+            # their rows have been rolled back. Remove the inserted ones from their sessions, and remember all of them
+            # for ``_refuse_undone``.
             for state, inserted in () if committed else list(self.written.items()):
                 _undone.add(state)
                 if inserted and state.session:
@@ -167,8 +168,8 @@ def _note_end(session: Session, transaction: SessionTransaction) -> None:
 
 def _refuse_older(request: Request, session: Session) -> _Sessions:
     """Return the request's sessions, or fail the run if this session's transaction began before the run."""
-    # Such a transaction is not on the branch's connection. The library could end it automatically, but that would
-    # silently discard its SET LOCAL values and its snapshot.
+    # A transaction from before the run is not on the branch's connection, so it would commit separately. Ending it
+    # automatically would silently discard its SET LOCAL values and its snapshot.
     sessions = _sessions(request)
     if session not in sessions.begun:
         raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")
@@ -211,7 +212,8 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
 def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
     if request := current():
         _refuse_older(request, session)
-        # SQLAlchemy believes that this object is saved, although its write was rolled back. A retry would skip it.
+        # Reject an object whose write was rolled back with an earlier run. SQLAlchemy still considers it saved, and
+        # would not write it again.
         if state.has_identity and state in _undone:
             raise request.state.forbid(
                 f"a failed run already wrote this {state.class_.__name__}, so SQLAlchemy would not write it again: "

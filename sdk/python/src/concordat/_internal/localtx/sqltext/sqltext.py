@@ -7,7 +7,7 @@ cannot prepare), and some undone later (SET LOCAL). This module recognizes them 
 The result is only a hint: ``SELECT debit(1)`` looks like a read, but writes. The library may use the classification to
 be more cautious, but never to conclude that a statement is safe to undo.
 
-The findings are recorded as *traits*, such as "write" or "session", which ``branch.statement`` defines.
+Each statement is labeled with *traits*, such as "write" or "session". They are defined in ``branch.statement``.
 """
 
 from __future__ import annotations
@@ -143,7 +143,8 @@ def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
     if outline.startswith("set ") and "lock_wait_timeout " in outline:
         result.traits.add("own-wait")
 
-    # MariaDB's SET STATEMENT ... FOR runs another statement. ":=" and "INTO @" assign user variables.
+    # MariaDB's SET STATEMENT ... FOR is not an ordinary SET, because it runs another statement, which may write. Any
+    # statement can change the session by assigning a user variable with ":=" or "INTO @".
     only_sets = outline.startswith(("set ", "use ")) and not outline.startswith("set statement ")
     if only_sets or " := " in outline or " into @ " in outline:
         result.traits.add("session")
@@ -170,7 +171,7 @@ def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None
 
 
 def _read_command(result: Statement, tokens: list[Token]) -> bool:
-    """If the tokens start with a setting or notification command, record its traits and return True."""
+    """If the tokens start with SET, RESET or a notification command, record its traits and return True."""
     verb = tokens[0].keyword
     if verb in ("notify", "listen", "unlisten"):
         result.traits.add("notify")

@@ -83,9 +83,7 @@ public final class Concordat {
      * Returns whether this thread must neither read nor populate a shared cache. There are two cases:
      *
      * <ul>
-     *   <li>The thread may see uncommitted data, written either by its own request or by an earlier call whose branch a
-     * service
-     *       still holds open.
+     *   <li>The thread may see uncommitted data, written by its own request or by an earlier call in a hold.
      *   <li>The transaction is serializable, and only reads that reach a database are checked for conflicts.
      * </ul>
      *
@@ -134,7 +132,7 @@ public final class Concordat {
     /**
      * Registers a callback to run after the global commit. The callback is discarded if an enclosing local transaction
      * rolls back. In a caller, it runs before the transaction method returns. In a service, it runs on another thread,
-     * and the request must have used a database.
+     * and the request must have used a database, because the service learns the outcome by polling that database.
      *
      * <p>Callbacks are best-effort. They run in registration order and at most once, and their exceptions are logged.
      * They do not run if the outcome remains unknown or the process exits. Put work that must not be lost in a
@@ -153,8 +151,8 @@ public final class Concordat {
     /**
      * Registers a callback to run once the run or this request is known to have rolled back. Use it to undo changes
      * outside the database, such as a cache entry. If an enclosing local transaction rolls back, the callback runs even
-     * when the run commits. The other rules of {@link #afterCommit} apply, except that this method does nothing if
-     * there is no transaction to wait for.
+     * when the run commits. The other rules of {@link #afterCommit} apply, except that this method does nothing when
+     * called outside both a run and a Spring transaction.
      *
      * <p>Register the callback before making the change, because this method throws if the run has already failed. Each
      * retry registers its own callbacks. A service may still be running the previous run's callbacks while the retry is
@@ -186,7 +184,7 @@ public final class Concordat {
         };
     }
 
-    /** Returns false if there is no transaction to wait for. */
+    /** Registers a callback with the run or the framework's local transaction. Returns false if neither exists. */
     private static boolean addCallback(Effects.Trigger trigger, Consumer<Outcome> callback) {
         Request request = Context.currentRequest();
         if (request == null) {
@@ -197,8 +195,9 @@ public final class Concordat {
     }
 
     /**
-     * Adds a submitted branch to the caller's run, for a participant that accepts payloads. A run can include one
-     * payload per participant. Serializable runs cannot include payloads.
+     * Adds a payload to the caller's run. The payload describes work for a participant to perform as part of the
+     * transaction, and the participant must be one that accepts payloads. A run can include one payload per
+     * participant. Serializable runs cannot include payloads.
      *
      * @param json a JSON document of at most 64 KiB
      * @throws IllegalArgumentException if the JSON is invalid, or the run already has a payload for the participant
@@ -214,8 +213,8 @@ public final class Concordat {
 
     /**
      * Declares that calls to this handler are independent of each other, which allows a run to call it more than once.
-     * Each call becomes a separate branch, so it cannot see the other calls' writes, waits for their locks, and can
-     * cause lost updates. {@link Transaction#hold} avoids these risks.
+     * Each call becomes a separate branch, so the calls cannot see each other's writes. They can also block on each
+     * other's locks and cause lost updates. {@link Transaction#hold} avoids these risks.
      *
      * <p>Call this method before the first statement. It does nothing outside a run.
      *

@@ -69,7 +69,8 @@ public final class Service {
      * the same transaction has finished.
      *
      * <p>Hide the {@link OutgoingCall#TRANSACTION} header from the handler. If the handler forwarded it along with its
-     * other headers, the next service would prepare work that is never committed.
+     * other headers, the next service would prepare its work, but the library would not collect the receipts, so that
+     * work would never commit.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      *
@@ -95,8 +96,8 @@ public final class Service {
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      *
-     * @param route as for {@link #join}. It may be null, because the hold may have begun on a route for another HTTP
-     *     method
+     * @param route as for {@link #join}. It may be null, because the route on which the hold began need not match
+     *     the OPTIONS method
      */
     public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
         try {

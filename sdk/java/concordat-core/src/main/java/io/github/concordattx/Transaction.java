@@ -136,10 +136,10 @@ public final class Transaction {
      * other serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and
      * retries, and rely on what the function read only after the transaction has succeeded.
      *
-     * <p>A serializable transaction needs {@link #hold} to continue after a failed call, or to reach one database in
-     * two calls. Payloads, independent calls and read replicas fail with {@link ConcordatException.RollbackOnly}, as
-     * does a nested function that requests this level inside a weaker transaction. See docs/guides/isolation.md for the
-     * guarantees.
+     * <p>A serializable transaction needs {@link #hold} to continue after a failed call, or to use the same database in
+     * more than one call. It fails with {@link ConcordatException.RollbackOnly} if it uses payloads, calls that are
+     * declared independent, or read replicas. The same exception is thrown if a nested function requests this level
+     * inside a transaction that is not serializable. See docs/guides/isolation.md for the guarantees.
      */
     public Transaction isolation(Isolation level) {
         Objects.requireNonNull(level, "level");
@@ -179,9 +179,9 @@ public final class Transaction {
 
     /**
      * Allows a run that used only one wrapped pool to commit directly, skipping the prepare and the cluster. This is
-     * about twice as fast. A run still uses two-phase commit if it started a call, added a payload, is serializable, or
-     * has an explicit {@link #id}. {@link Result#onePhase} reports which protocol was used. The option is off by
-     * default, and is ignored for nested functions and in test mode.
+     * about twice as fast. A run still uses two-phase commit if it tried to call a service, added a payload, is
+     * serializable, or has an explicit {@link #id}. {@link Result#onePhase} reports which protocol was used. The option
+     * is off by default, and is ignored for nested functions and in test mode.
      *
      * <p>A one-phase commit is an ordinary database commit, of which the cluster keeps no record. As a result:
      *
@@ -189,7 +189,8 @@ public final class Transaction {
      *   <li>It does not appear in {@link Concordat#get}, the console or the list of lost commits.
      *   <li>If the database's response is lost, you get {@link ConcordatException.UnknownOutcome} and must inspect the
      *       data. Neither {@link Concordat#afterCommit} nor {@link Concordat#afterRollback} callbacks run.
-     *   <li>A former primary that is still running after a failover will accept the commit.
+     *   <li>A former primary that is still running after a failover will accept the commit, although the new primary
+     *       will not have it.
      * </ul>
      */
     public Transaction onePhaseCommit(boolean on) {

@@ -71,8 +71,8 @@ final class CallInterceptor implements ClientInterceptor {
 
     /**
      * Buffers the request so that it can be resent, and blocks in {@link #halfClose} until the response arrives. An
-     * asynchronous stub's callbacks therefore run on the application's thread, inside the transaction. On a channel
-     * thread, their work would commit on its own.
+     * asynchronous stub's callbacks therefore run on the application's thread, inside the transaction. If they ran on
+     * one of the channel's threads, their database work would commit outside the transaction.
      */
     private static final class CallInRun<Q, R> extends ClientCall<Q, R> {
         private final OutgoingCall call;
@@ -85,8 +85,8 @@ final class CallInterceptor implements ClientInterceptor {
         private Listener<R> listener;
         private GrpcTransport.Outcome<R> outcome;
         /**
-         * Whether {@link #halfClose} has started sending. From then on, that method sets the outcome, even after a
-         * cancellation.
+         * Whether {@link #halfClose} has started sending. From then on, only that method sets {@code outcome}, even if
+         * the call is cancelled.
          */
         private boolean isSending;
         /** Whether the listener has requested a message. gRPC's flow control forbids delivering one earlier. */
@@ -123,7 +123,7 @@ final class CallInterceptor implements ClientInterceptor {
         public void halfClose() {
             synchronized (this) {
                 if (outcome != null) {
-                    return; // It was cancelled.
+                    return; // The call was cancelled.
                 }
                 isSending = true;
             }
@@ -144,7 +144,10 @@ final class CallInterceptor implements ClientInterceptor {
             deliver();
         }
 
-        /** Cancels the call. A response that has already arrived is still delivered, because its work will commit. */
+        /**
+         * Cancels the call. A response that has already arrived is still delivered, because the service's work will
+         * commit with the run, so the application must not see the call as failed.
+         */
         @Override
         public void cancel(String message, Throwable cause) {
             transport.cancel(cause);
@@ -160,7 +163,8 @@ final class CallInterceptor implements ClientInterceptor {
         }
 
         /**
-         * Passes the response to the listener exactly once, as soon as it has arrived and the listener is ready for it.
+         * Passes the response to the listener exactly once, as soon as the response has arrived and the listener is
+         * ready.
          */
         private void deliver() {
             Listener<R> receiver;

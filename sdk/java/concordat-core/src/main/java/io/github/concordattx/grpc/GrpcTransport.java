@@ -21,9 +21,9 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Sends the requests of one gRPC call. The library may send a call several times, until it reaches the replica that
- * holds the run's open branch. If the call begins a hold, the library keeps this transport, and uses it at the end of
- * the run to ask the service to prepare or roll back.
+ * Sends the requests of one gRPC call. A call may need several requests: if one replica of the service holds the run's
+ * open branch, the library resends the call until it reaches that replica. If the call begins a hold, the library keeps
+ * this transport, and uses it at the end of the run to ask the service to prepare or roll back.
  */
 final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     /** The complete response to a unary call. The headers and the message may be null. */
@@ -101,8 +101,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     }
 
     /**
-     * Ends the hold with the first call's credentials and authority, but without its deadline or cancellation, which
-     * may already have fired.
+     * Asks the service to prepare or roll back the hold. The request reuses the credentials and authority of the call
+     * that began the hold. It ignores that call's deadline and cancellation, which may already have taken effect.
      */
     private Outcome<R> endHold(Metadata headers, Deadline ofRun) throws IOException {
         // Name the method that began the hold, so that a gateway can route this request to the same service.
@@ -110,7 +110,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         headers.put(Wire.FIRST_METHOD, Wire.path(method));
 
         Outcome<?> ended = exchange(context.fork(), Wire.END_OF_HOLD, Wire.Empty.MESSAGE, headers, ofRun);
-        // If the channel has been shut down, gRPC returns UNAVAILABLE instead of throwing an exception.
+        // If the channel has been shut down, gRPC returns UNAVAILABLE instead of throwing an exception, so report that
+        // status as a transport failure.
         if (ended.status.getCode() == Status.Code.UNAVAILABLE) {
             throw new IOException(ended.status.asException());
         }
@@ -132,7 +133,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         try {
             call = channel.newCall(target, options.withDeadline(deadline).withExecutor(callbacks::add));
             call.start(collector, headers);
-            call.request(2); // Request two messages, so that an unexpected second one cannot block the status.
+            call.request(2); // Allow an unexpected second message, which would block onClose if left unread.
             call.sendMessage(message);
             call.halfClose();
         } finally {
@@ -173,8 +174,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         }
 
         /**
-         * Fails the call unless exactly one message arrived. The stub would report such a call as failed, so the
-         * library must not accept its receipts.
+         * Fails the call unless exactly one message arrived. With any other number, the stub reports a failure to the
+         * application, so the library must not accept the call's receipts and commit its work.
          */
         @Override
         public void onClose(Status status, Metadata trailers) {

@@ -141,8 +141,8 @@ final class ServiceInterceptor implements ServerInterceptor {
 
     /**
      * Serves a transactional call within a single listener event. gRPC may deliver each event on a different thread,
-     * and may never deliver the next one. This listener therefore buffers the whole request before it joins the
-     * transaction, runs the remaining interceptors and the handler, and finishes.
+     * and may never deliver the next one. This listener therefore buffers the whole request until onHalfClose. In that
+     * one event, it joins the transaction, runs the remaining interceptors and the handler, and sends the response.
      */
     private final class InTransaction<Q, R> extends ServerCall.Listener<Q> {
         private final Route route;
@@ -176,14 +176,16 @@ final class ServiceInterceptor implements ServerInterceptor {
             }
             incoming.matched(path);
 
-            // If the handler forwarded this header, the next service would prepare work that is never committed.
+            // Hide the header from the handler. If the handler copied it to an outgoing call, the next service would
+            // prepare a branch whose receipt nobody collects, so its work would never commit.
             headers.discardAll(Wire.TRANSACTION);
 
             BufferedCall<Q, R> buffered = new BufferedCall<>(call);
             try {
                 incoming.run(() -> runHandler(buffered));
             } catch (RuntimeException | Error e) {
-                // gRPC would answer with the same status, but without the trailer that reports a conflict.
+                // Close the call here. If the exception were left to gRPC, the status would be the same, but the
+                // response would lack the trailer that tells the caller about a conflict.
                 buffered.close(Status.UNKNOWN.withDescription("Application error processing RPC"), new Metadata());
                 throw e;
             } finally {

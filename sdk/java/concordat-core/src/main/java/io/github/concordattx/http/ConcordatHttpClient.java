@@ -27,7 +27,7 @@ import javax.net.ssl.SSLParameters;
  * wrapper does not close the underlying client.
  *
  * <p>Inside a run, the library follows redirects itself, because a redirect response may carry receipts. If the client
- * is configured to follow redirects, calls go through a copy that has redirects disabled.
+ * is configured to follow redirects, calls go through a copy of the client that has redirects disabled.
  */
 public final class ConcordatHttpClient extends HttpClient {
     private final HttpClient client;
@@ -67,7 +67,8 @@ public final class ConcordatHttpClient extends HttpClient {
             return client.sendAsync(outside(request), body, pushes);
         }
 
-        // The call needs its own thread, because it may queue behind other calls and send several requests.
+        // The call needs its own thread, because sendInRun blocks: it may wait for the run's other calls, follow
+        // redirects or resend the request.
         CompletableFuture<HttpResponse<T>> result = new CompletableFuture<>();
         Thread sender = new Thread(
                 () -> {
@@ -114,8 +115,8 @@ public final class ConcordatHttpClient extends HttpClient {
     /**
      * Returns a client that does not follow redirects.
      *
-     * @param newConnection whether to avoid the pooled connections, because they keep reaching the wrong replica. The
-     *     JDK offers no way to do that except by using another client
+     * @param newConnection whether to bypass the pooled connections, so that a load balancer can choose a different
+     *     replica. With the JDK, this requires a separate client
      */
     synchronized HttpClient withoutRedirects(boolean newConnection) {
         // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.

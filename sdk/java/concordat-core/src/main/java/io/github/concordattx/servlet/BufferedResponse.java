@@ -17,7 +17,8 @@ import java.nio.charset.StandardCharsets;
 
 /**
  * Buffers a servlet response until the request has been prepared or rolled back, because the receipts travel in a
- * header and must precede the body (L2). Flushing, or writing more than 1 MiB, finishes the request early.
+ * header and must precede the body (L2). If the handler flushes or writes more than 1 MiB, the request is
+ * <em>finished</em> early: its work is prepared, held or rolled back before the handler returns.
  */
 final class BufferedResponse extends HttpServletResponseWrapper {
     private static final int LIMIT = 1 << 20;
@@ -30,7 +31,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     private PrintWriter writer;
     /** The result of finishing the request, or null while the response is still being buffered. */
     private IncomingRequest.Reply reply;
-    /** Whether an error response has replaced the handler's, whose output is then discarded. */
+    /** Whether an error response has replaced the handler's response. If so, the handler's output is discarded. */
     private boolean replaced;
 
     private boolean ignoresFlushes;
@@ -60,7 +61,10 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         response.setHeader("Cache-Control", "no-store");
     }
 
-    /** Keeps flushes from finishing the request. A framework may flush the response and then still use the database. */
+    /**
+     * Stops flushes from finishing the request. This is called when the handler returns, because the framework may
+     * flush the response before it has finished using the database.
+     */
     void ignoreFlushes() {
         ignoresFlushes = true;
     }
@@ -68,7 +72,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     /** Finishes the request and sends the buffered output. Returns whether the handler may write more. */
     boolean release(int status) throws IOException {
         if (reply == null) {
-            // gRPC and gRPC-Web report a failure with the HTTP status 200.
+            // gRPC and gRPC-Web use HTTP status 200 even for failures, so check grpc-status too.
             String grpcStatus = getHeader("grpc-status");
             finish(grpcStatus == null || grpcStatus.equals("0") ? status : SC_INTERNAL_SERVER_ERROR);
 
@@ -126,7 +130,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         }
     }
 
-    /** Runs {@code buffer} while the data still fits. Otherwise, this finishes the request and runs {@code output}. */
+    /** Runs {@code buffer} if the data fits in the buffer. Otherwise, finishes the request and runs {@code output}. */
     private void write(int length, Action<IOException> buffer, Action<IOException> output) throws IOException {
         if (reply == null && (long) bytes.size() + chars.size() + length <= LIMIT) {
             buffer.run();

@@ -49,9 +49,9 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Returns a filter to install ahead of security, CORS and CSRF filters, which might reject the signed OPTIONS
-     * request that ends a hold. The returned filter answers that request without running a handler, and passes all
-     * other requests down the chain.
+     * Returns a filter to install ahead of security, CORS and CSRF filters. A caller ends a hold by sending a signed
+     * OPTIONS request, which those filters might reject. The returned filter answers that request without running a
+     * handler, and passes all other requests down the chain.
      *
      * @param routes the same function that you pass to the constructor
      */
@@ -89,9 +89,9 @@ public final class ConcordatFilter implements Filter {
 
     private static void answer(HttpServletRequest request, HttpServletResponse response, IncomingRequest.Reply reply)
             throws IOException {
-        // These statuses ask the sender to resend, because another replica has its hold (421) or this one is busy
-        // (429). Drain the body first. Otherwise the container may reset the connection, and the sender would miss the
-        // response.
+        // These statuses tell the caller to resend the request, because the hold is on another replica (421) or this
+        // replica is busy (429). Drain the request body before responding. Otherwise the container may reset the
+        // connection, and the caller would miss the response.
         boolean asksToResend = reply.status() == 421 || reply.status() == 429;
         if (asksToResend) {
             request.getInputStream().transferTo(OutputStream.nullOutputStream());
@@ -112,7 +112,7 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Reports the pattern that a web framework has matched; see {@link IncomingRequest#matched}.
+     * Reports the route pattern that a web framework has matched; see {@link IncomingRequest#matched}.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
@@ -123,9 +123,9 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Reports that a web framework is about to write the complete response. Flushing then no longer ends the request,
-     * so the framework can still use the database during cleanup. This does nothing if the request is not in a
-     * transaction.
+     * Reports that a web framework is about to write the complete response. Normally, flushing the response prepares
+     * the request's work, after which no statement can run. After this call, flushes are ignored, so the framework can
+     * still use the database during cleanup. This does nothing if the request is not in a transaction.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
@@ -163,12 +163,12 @@ public final class ConcordatFilter implements Filter {
             answer(request, response, answered.reply());
         } catch (IOException | ServletException | RuntimeException e) {
             throw e;
-        } catch (Exception e) { // A lambda with two checked exceptions declares their common superclass.
+        } catch (Exception e) { // Java infers Exception for a lambda that throws both checked exceptions above.
             throw new ServletException(e);
         }
     }
 
-    /** Runs the handler in the transaction, ends its work, and then sends the buffered response. */
+    /** Runs the handler in the transaction, prepares, holds or rolls back its work, and sends the response. */
     private static void serve(HttpServletRequest request, BufferedResponse buffered, FilterChain chain)
             throws Exception {
         request.setAttribute(RESPONSE, buffered);
@@ -177,8 +177,8 @@ public final class ConcordatFilter implements Filter {
         try {
             buffered.incoming.run(() -> chain.doFilter(new JoinedRequest(request), buffered));
         } catch (Throwable e) {
-            // If the run has failed, for example in a deadlock, the library has already sent an error response that
-            // tells the caller why. Leave any other exception to the container.
+            // If the run has failed, for example in a deadlock, fail() sends an error response that tells the caller
+            // why, and returns true. Otherwise, let the container handle the exception.
             if (!buffered.fail()) {
                 throw e;
             }
@@ -186,7 +186,10 @@ public final class ConcordatFilter implements Filter {
         buffered.release(buffered.getStatus());
     }
 
-    /** Calls {@link Service#stop}, which uses the connection pools. Keep them open until the container has stopped. */
+    /**
+     * Calls {@link Service#stop}. That method needs the application's connection pools, so do not close them until the
+     * container has stopped.
+     */
     @Override
     public void destroy() {
         service.stop();
@@ -197,7 +200,10 @@ public final class ConcordatFilter implements Filter {
         return new IllegalStateException(message);
     }
 
-    /** Hides the transaction header. If a handler forwarded it, the next service's work would never be committed. */
+    /**
+     * Hides the transaction header. If a handler copied it to an outgoing request, the next service would join the
+     * transaction, but nothing would collect its receipts, so its work would never commit.
+     */
     private static class WithoutHeader extends HttpServletRequestWrapper {
         WithoutHeader(HttpServletRequest request) {
             super(request);

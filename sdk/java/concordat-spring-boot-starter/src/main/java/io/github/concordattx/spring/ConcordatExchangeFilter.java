@@ -42,8 +42,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                     + " ConcordatExchangeFilter.forConnectorWithoutRedirects()";
 
     /**
-     * The threads that send calls. Sending blocks, and Reactor's shared pool is bounded. That pool could fill up with
-     * calls that are waiting for one run's locks, leaving no thread for the call that lets that run finish.
+     * The threads that send calls. Sending is a blocking operation, so using Reactor's bounded shared pool could
+     * deadlock: calls waiting for run A's locks could occupy every thread, while A needs a thread to make its last
+     * call.
      */
     private static final Scheduler SENDERS =
             Schedulers.newBoundedElastic(Integer.MAX_VALUE, Integer.MAX_VALUE, "concordat-call", 60, true);
@@ -62,7 +63,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     static {
         // In first.flatMap(x -> second).block(), the second call starts on an HTTP client thread, which knows nothing
         // of the run. Only Reactor's context reaches that thread, so the run must be stored in the context. This global
-        // hook does that, because it runs on the application's thread at the moment of subscription.
+        // hook can store it, because it runs on the application's thread at the moment of subscription.
         Hooks.onLastOperator(ConcordatExchangeFilter.class.getName(), ConcordatExchangeFilter::captureRun);
     }
 
@@ -100,9 +101,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Returns whether this thread is in a run, or is executing a task that a run started without propagating the
-     * transaction, such as an {@code @Async} method. Calls from such a task would escape the transaction, so they must
-     * fail no matter which thread sends them.
+     * Returns whether this thread is working for a run. This includes a task, such as an {@code @Async} method, that
+     * the run started without propagating the transaction. The task's calls would escape the transaction, so they must
+     * be rejected even if Reactor sends them from another thread.
      */
     private static boolean worksForRun() {
         try {
@@ -153,8 +154,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Notifies the call if reading the response body fails. The receipts have been accepted by then, so the service's
-     * writes would otherwise commit although the application saw the call fail.
+     * Notifies the call if reading the response body fails. The library has already accepted the receipts in the
+     * response header, so the service's writes would otherwise commit although the application saw the call fail.
      *
      * <p>Only the first subscription counts. WebClient subscribes again to release the body, and errors in that second
      * subscription are expected.
@@ -167,8 +168,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Reports a body that fails or times out. A {@code timeout()} further down the chain appears here only as a
-     * cancellation, but the application sees an error and may repeat the call.
+     * Notifies the call of an error or timeout while the body is being read. A {@code timeout()} further down the chain
+     * appears here only as a cancellation, but the application sees an error and may repeat the call.
      *
      * <p>A subscriber that needs no more data, such as {@code bodyToMono(Void.class)}, also cancels. That harmless case
      * is recognized because the cancellation comes from the thread that delivered the data.

@@ -23,11 +23,11 @@ import org.springframework.web.client.RestTemplate;
  * that the service has already done. The client's request factory therefore must not follow redirects itself.
  *
  * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. Add this
- * interceptor yourself if you create a client some other way, if you replace such a builder's request factory, or if a
- * service responds with redirects.
+ * interceptor yourself if you create a client some other way, if you replace the request factory in one of those
+ * builders, or if a service responds with redirects.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
-    /** The request attribute that holds the {@link FirstCall}. */
+    /** The request attribute that holds the call begun when the request was created; see {@link FirstCall}. */
     private static final String FIRST_CALL = FirstCall.class.getName();
 
     /** The request attribute that holds the load balancer's interceptor, if {@link #balance} has deferred it. */
@@ -80,8 +80,8 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      * Begins the call as soon as the request is created, and gives the request a provisional transaction header.
      *
      * <p>This is a safety net. If the application replaces Spring Boot's request factory, the interceptor inside that
-     * factory never runs. The provisional header then prevents the service from committing on its own, and the run
-     * fails because the call is never closed.
+     * factory never runs. The provisional header then prevents the service from committing on its own. The run fails
+     * too, because the call begun here is still open when the run ends.
      */
     private static void beginFirstCall(HttpRequest request) {
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
@@ -107,9 +107,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Runs Spring Cloud's load-balancing interceptor. If the run uses holds, a call is resent until it reaches the
-     * replica that keeps the branch open, and each attempt needs a fresh choice of replica. Balancing is then deferred
-     * to {@link #intercept}, at the end of the chain.
+     * Runs Spring Cloud's load-balancing interceptor. If the run uses holds, balancing is deferred to
+     * {@link #intercept}. That method resends a call until it reaches the replica with the open branch, so it must run
+     * the load balancer again for each attempt.
      */
     static ClientHttpResponse balance(
             ClientHttpRequestInterceptor balancer, HttpRequest request, byte[] body, ClientHttpRequestExecution rest)

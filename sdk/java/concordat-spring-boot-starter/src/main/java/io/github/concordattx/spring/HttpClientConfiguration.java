@@ -34,8 +34,8 @@ import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
 /**
- * Installs the adapters in HTTP clients built by Spring Boot and Spring Cloud. The customizer and builder types are
- * looked up by name, because Spring Boot 4 moved them to other packages without changing their methods.
+ * Makes the HTTP clients built by Spring Boot and Spring Cloud propagate the transaction. The customizer and builder
+ * types are looked up by name, because Spring Boot 4 moved them to other packages without changing their methods.
  */
 @Configuration(proxyBeanMethods = false)
 @Import(HttpClientConfiguration.Customizers.class)
@@ -45,8 +45,9 @@ final class HttpClientConfiguration {
     static final boolean WEB_CLIENT = ClassPath.has("org.springframework.web.reactive.function.client.WebClient");
 
     /**
-     * Spring Boot's connector builder type. It is null if WebFlux is absent. It is also null in Spring Boot 3.4, so
-     * that version's {@code WebClient.Builder} is treated like any other bean with a custom connector.
+     * The type with which Spring Boot builds {@code WebClient} connectors, or null if WebFlux is absent. Spring Boot
+     * 3.4 has no such type, so the field is null there too, and the library treats the default
+     * {@code WebClient.Builder} as if the application had given it a custom connector.
      */
     private static final Class<?> CONNECTOR_BUILDER =
             WEB_CLIENT ? bootType("http.client.reactive.ClientHttpConnectorBuilder") : null;
@@ -55,8 +56,9 @@ final class HttpClientConfiguration {
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
         public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
-            // Older versions lack request attributes and the request factory builder. In a newer version, the names
-            // below might match nothing, and calls would silently bypass the transaction.
+            // The adapters need request attributes and the request factory builder, which versions before 3.4 lack. A
+            // future major version might rename the types below. No customizer would then be registered, and calls
+            // would silently bypass the transaction.
             String version = SpringBootVersion.getVersion();
             Assert.state(
                     Stream.of("3.4.", "3.5.", "4.").anyMatch(version::startsWith),
@@ -146,7 +148,7 @@ final class HttpClientConfiguration {
      * Proxies a builder so that it builds a <em>twin</em> for each factory or connector. The twin has the same
      * settings, except that redirects are disabled.
      *
-     * @param combine merges the two into a single factory or connector that uses the twin inside a run
+     * @param combine returns a factory or connector that uses the twin inside a run, and the original otherwise
      */
     private static Object withTwin(Object builder, Class<?> type, Function<Transports<?>, Object> combine) {
         // Look up what is needed to call builder.build(settings.withRedirects(DONT_FOLLOW)) by reflection.
@@ -167,7 +169,7 @@ final class HttpClientConfiguration {
                     .orElse(defaults);
             Object twinSettings = ReflectionUtils.invokeMethod(withRedirects, settings, dontFollow);
 
-            // If disabling redirects changed the settings, the application's own settings follow redirects.
+            // The two sets of settings differ only if the application's client is configured to follow redirects.
             return combine.apply(new Transports<>(
                     call.proceed(),
                     !twinSettings.equals(settings),

@@ -18,10 +18,11 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 
 /**
- * Adapts {@code RestTemplate}, {@code RestClient} and {@code RestClient.Builder} beans. Any interceptor makes a client
- * buffer request bodies, so {@link ConcordatInterceptor} is applied only to calls inside a run.
+ * Makes {@code RestTemplate}, {@code RestClient} and {@code RestClient.Builder} beans propagate transactions. Any
+ * interceptor makes a client buffer request bodies, so {@link ConcordatInterceptor} is applied only to calls inside a
+ * run.
  *
- * <p>A client takes part through two components. The request initializer {@code BEGIN_CALL} marks each request that is
+ * <p>A client needs two components for this. The request initializer {@code BEGIN_CALL} marks each request that is
  * created in a run, and the interceptor then signs the request and collects the receipts. Clients from Spring Boot's
  * builders already have both. This class adds them to clients that the application built itself.
  */
@@ -55,11 +56,12 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     /**
-     * Proxies the load balancer so that it chooses a replica again each time the library resends a call in search of
-     * the run's hold.
+     * Proxies the load balancer so that it chooses a replica again whenever a call is resent. Only one replica has the
+     * run's hold, and the library resends the call until it reaches that replica.
      *
-     * <p>All interceptor methods are forwarded, not just intercept. Spring 7 chains interceptors through default
-     * methods, whose internal calls to intercept would bypass the proxy.
+     * <p>The proxy forwards every method of the interceptor interface to the adapted balancer. Forwarding only
+     * {@code intercept} is not enough: Spring 7 chains interceptors through default methods, which would call
+     * {@code intercept} directly on the original balancer.
      */
     private static Object adaptBalancer(ClientHttpRequestInterceptor balancer) {
         ClientHttpRequestInterceptor adapted =
@@ -90,7 +92,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     private static RestClient.Builder exclude(RestClient.Builder builder) {
-        if (hasInterceptor(builder)) { // Even an empty list would make the client buffer its bodies.
+        if (hasInterceptor(builder)) { // The call below creates a list, and even an empty one turns on buffering.
             builder.requestInterceptors(interceptors -> interceptors.removeIf(ConcordatInterceptor.class::isInstance));
         }
         return builder.requestInitializers(RestClientBeans::markExcluded);
@@ -120,13 +122,14 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     private static void adapt(RestTemplate template) {
         List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
 
-        // By adding the interceptor itself, the application has declared that its factory does not follow redirects.
+        // A factory that follows redirects would hide the receipts in a redirect response. An application that adds
+        // ConcordatInterceptor explicitly thereby declares that its factory does not follow them.
         boolean redirectsAreOff = others.removeIf(ConcordatInterceptor.class::isInstance);
         if (!redirectsAreOff && !needsInterceptor(template.getClientHttpRequestInitializers())) {
             return;
         }
 
-        template.getInterceptors().clear(); // Otherwise the getter would return a wrapper around the factory.
+        template.getInterceptors().clear(); // Otherwise getRequestFactory would return a wrapper.
         template.setRequestFactory(
                 interceptInRun(template.getRequestFactory(), new ConcordatInterceptor(!redirectsAreOff)));
         template.getInterceptors().addAll(others);
@@ -138,7 +141,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
      */
     private static ClientHttpRequestFactory interceptInRun(
             ClientHttpRequestFactory factory, ConcordatInterceptor join) {
-        // An excluded client may share this factory.
+        // Check each request, because an excluded client may share this factory.
         ClientHttpRequestInterceptor ifTakesPart = (request, body, execution) -> ConcordatInterceptor.takesPart(request)
                 ? join.intercept(request, body, execution)
                 : execution.execute(request, body);
@@ -172,7 +175,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         RestClient.Builder builder = client.mutate().requestInitializers(RestClientBeans::markOwnFactory);
         RestClient outsideRun = builder.build();
 
-        // If the application has added the interceptor itself, one client serves both purposes.
+        // If the application has added the interceptor itself, the same client works inside and outside runs.
         if (hasInterceptor(builder)) {
             return outsideRun;
         }

@@ -47,7 +47,10 @@ final class WebClientTransport implements Transport<ClientResponse> {
          * arrives, the application has replaced the connector, and the filter cannot tell whether receipts were lost.
          */
         UNKNOWN,
-        /** The connector is not under the starter's control, so the service is told to fail rather than redirect. */
+        /**
+         * The starter does not control the connector, which may follow redirects and lose receipts. The service is
+         * therefore told to fail rather than redirect.
+         */
         MAY_FOLLOW,
         /** The application wants redirects followed. The library follows them in place of the connector. */
         FOLLOW,
@@ -60,8 +63,8 @@ final class WebClientTransport implements Transport<ClientResponse> {
     private record Body(byte[] bytes, MediaType type) {}
 
     /**
-     * The client's redirect policy. It may become known only while the first request is being sent: either in
-     * {@link #choose}, or from an inner filter with which the application declares that redirects are disabled.
+     * The client's redirect policy. It may remain unknown until the first request is sent. It is then set by
+     * {@link #choose}, or by an inner filter if the application added one to declare that redirects are disabled.
      */
     final AtomicReference<RedirectPolicy> policy;
 
@@ -103,7 +106,8 @@ final class WebClientTransport implements Transport<ClientResponse> {
         policy.set(connectors.followsRedirects ? RedirectPolicy.FOLLOW : RedirectPolicy.DONT_FOLLOW);
         return (method, uri, callback) -> connectors.forRun(newConnection).connect(method, uri, request -> {
             // Close this connection after the response, so that the load balancer can route the next resend elsewhere.
-            // The JDK's client forbids this header, so for that client forRun supplies a new connector instead.
+            // The JDK's client forbids the Connection header, so for that client forRun supplies a new connector
+            // instead.
             if (newConnection && connectors.canCloseConnections()) {
                 request.getHeaders().setConnection("close");
             }

@@ -23,9 +23,9 @@ import org.apache.dubbo.rpc.RpcInvocation;
 import org.apache.dubbo.rpc.cluster.ClusterInvoker;
 
 /**
- * Sends the requests of one Dubbo call. A call can take several requests if the run has a hold, because it must reach
- * the provider that keeps the branch open (the holder). The response value is a supplier that returns the call's result
- * or throws its exception.
+ * Sends the requests of one Dubbo call. If the run has a hold, the call must reach the provider that keeps the branch
+ * open (the holder), so it may have to be resent to several providers in turn. Each response contains a supplier that
+ * returns the call's result or throws its exception.
  *
  * <p>The transport blocks even for asynchronous calls. Callbacks chained to the future therefore run on the
  * application's thread, inside the transaction. On a Dubbo thread, their work would commit on its own.
@@ -64,21 +64,22 @@ final class DubboTransport implements Transport<Supplier<Result>> {
         invocation.addObjectAttachments(original.getObjectAttachments());
         addHeaders(message, invocation);
 
-        // An earlier asynchronous request may have cleared the URL.
+        // Restore the consumer URL, which Dubbo may have cleared after an earlier asynchronous request.
         RpcContext.getServiceContext().setConsumerUrl(consumerUrl);
         Response<Supplier<Result>> response = receive(tries, () -> {
             if (!(next instanceof ClusterInvoker<?> cluster)) { // A service mesh chooses the provider.
                 return tries.invoke(next, invocation);
             }
 
-            // ConsumerFilter finds this attribute, and records in it each request that the cluster sends to a provider.
+            // ConsumerFilter finds this attribute, and records in it each request that Dubbo sends to a provider.
             invocation.put(Tries.class, tries);
             return (latest == null ? cluster : nextProvider(cluster, invocation)).invoke(invocation);
         });
 
         latest = tries.last();
         invocation.getInvokedInvokers().forEach(original::addInvokedInvoker); // for Dubbo's metrics and traces
-        // Only the last response's receipts are kept, so the work of any other successful provider would be lost.
+        // Some Dubbo cluster modes, such as broadcast, call several providers. Only the last response's receipts are
+        // kept, so the other providers' work would be lost.
         if (tries.haveSeveralResults()) {
             throw ConsumerFilter.refuse(next.getUrl(), original, "its cluster called several providers");
         }
@@ -112,8 +113,8 @@ final class DubboTransport implements Transport<Supplier<Result>> {
                 echo.setObjectAttachment(key, first.invocation.getObjectAttachment(key));
             }
         }
-        // Override the reference's timeout. It is sized for the application's methods, whereas a prepare may have to
-        // wait for other services.
+        // Override the timeout configured on the Dubbo reference. It was chosen for the application's methods, whereas
+        // a prepare may have to wait for other services.
         echo.setAttachment(
                 CommonConstants.TIMEOUT_KEY, String.valueOf(message.timeout().toMillis()));
 
@@ -153,14 +154,18 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             attachments.putIfAbsent(Wire.OF_REQUEST.contains(lowerCase) ? lowerCase : name, values.get(0));
         });
 
-        // Record which application signed the header. If an application without the library forwards the header, the
-        // next provider can then detect the mismatch.
+        // Record which application signed the header. Suppose that A calls B, which lacks this library, and Dubbo
+        // forwards A's header when B calls C. C can then see that the signer is not the sender, and reject the call,
+        // because B's work would commit outside the transaction.
         if (attachments.get(CommonConstants.REMOTE_APPLICATION_KEY) instanceof String application) {
             attachments.put(Wire.SENDER, application);
         }
     }
 
-    /** Sends a request and waits for it. An RpcException is deferred, so that the library sees the response first. */
+    /**
+     * Sends a request and waits for the response. If Dubbo throws an RpcException, the response's supplier rethrows it
+     * later, so that the library can first process the status and headers.
+     */
     private static Response<Supplier<Result>> receive(Tries tries, Supplier<Result> request) throws IOException {
         Result result;
         try {

@@ -60,14 +60,19 @@ public final class Branch {
     /** The sessions that execute statements in the branch. They determine whether its connection can be reused. */
     public interface Users {
         /**
-         * Returns whether the connection's settings are as the application intended. If a reset was refused, rolled
-         * back or not yet sent, a tenant or role could leak to the next user.
+         * Returns whether the connection's settings are as the application intended, so that it is safe to reuse. An
+         * application may run SET ROLE, for example, and then RESET ROLE before it closes the connection. The role
+         * would leak to the next user if the library rejected the RESET, if a rollback undid it, or if the branch ended
+         * before the application sent it.
          *
          * @param finished whether the database transaction ended without rolling back the sessions' work
          */
         boolean leaveIntendedSettings(boolean finished);
 
-        /** Offers the connection to the sessions before it returns to the pool. Returns true if one takes ownership. */
+        /**
+         * Offers the connection to a session that the application still has open, for use after the branch ends.
+         * Returns true if a session takes ownership, in which case the connection must not be returned to the pool.
+         */
         boolean take(Connection connection, boolean finished);
     }
 
@@ -95,7 +100,10 @@ public final class Branch {
     private boolean ownLockTimeout;
 
     private final AtomicInteger writeStatements = new AtomicInteger();
-    /** Whether any statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
+    /**
+     * Whether the application may have read data, that is, sent a statement other than INSERT, UPDATE, DELETE or
+     * REPLACE.
+     */
     private boolean mayHaveQueried;
     /** Whether the application allowed the run to have other branches in this database, at the risk of lost updates. */
     private boolean independent;
@@ -433,9 +441,11 @@ public final class Branch {
 
     /**
      * Fails the run if a local transaction would unknowingly reuse an earlier snapshot. In InnoDB at REPEATABLE READ,
-     * the first nonlocking read establishes the snapshot for the whole branch. A later local transaction that locks a
-     * row and then reads may rely on a snapshot taken after the lock. The library cannot detect that reliance, so the
-     * application must declare an isolation level.
+     * the first nonlocking read establishes the snapshot for the whole branch. Suppose that a later local transaction
+     * locks a row and then reads. Without Concordat, it would get a new snapshot and see everything committed before it
+     * acquired the lock. In the branch, it gets the old snapshot and may read stale data. The library cannot tell
+     * whether that matters, so the application must choose: READ COMMITTED for current data, or an explicit REPEATABLE
+     * READ to accept the shared snapshot.
      */
     public void checkSharedSnapshot() {
         boolean isDeclared = options.isolation() == Isolation.REPEATABLE_READ;
@@ -547,7 +557,10 @@ public final class Branch {
         });
     }
 
-    /** Rolls back and returns the connection, unless the branch is prepared. Any thread may call it. */
+    /**
+     * Rolls back the branch and releases its connection. Does neither if the branch is prepared. Any thread may call
+     * this method.
+     */
     public void rollback() {
         cancelStatement();
         lockedRun(() -> {
@@ -557,7 +570,10 @@ public final class Branch {
         });
     }
 
-    /** Like {@link #rollback}, but leaves a prepared branch for the database's agent to commit or roll back. */
+    /**
+     * Releases the connection, rolling back any unprepared work. Unlike {@link #rollback}, this also releases the
+     * connection of a prepared branch, which the database's agent then commits or rolls back.
+     */
     public void close() {
         cancelStatement();
         lockedRun(this::disconnect);
@@ -597,7 +613,10 @@ public final class Branch {
         return runOnPool(outcomeQuery);
     }
 
-    /** Runs library SQL on another pooled connection. Returns the first cell, or "" on error or if the SQL is null. */
+    /**
+     * Runs library SQL on another pooled connection. Returns the first value of the result, or "" on error or if the
+     * SQL is null.
+     */
     private String runOnPool(String sql) {
         if (sql == null) {
             return "";
@@ -687,7 +706,7 @@ public final class Branch {
      */
     private boolean mayHaveProtectedRead() {
         if (run.terms.serializable()) {
-            return false; // A serializable run cannot commit anyway if a branch read and was not prepared.
+            return false; // A serializable run commits only if all its reads are checked for conflicts.
         }
 
         boolean leavesOnlyReads = hasBegun() && receipt == null && (isFinished() || mayHaveQueried);

@@ -30,12 +30,12 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             "have the receiver poll a table instead, as described in docs/guides/job-queues.md for job queues";
 
     /**
-     * SQLSTATE prefixes that can be reported after a successful commit: connection errors, idle timeouts, insufficient
-     * resources, operator intervention, system errors and internal errors.
+     * SQLSTATE prefixes of errors that a COMMIT can return even though it took effect: connection errors, idle
+     * timeouts, insufficient resources, operator intervention, system errors and internal errors.
      */
     private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
 
-    /** The version of the database's routines that this library needs. */
+    /** The version of Concordat's stored routines that this library needs. */
     static final int SCHEMA_VERSION = 1;
 
     private static final String NOT_SET_UP =
@@ -58,17 +58,17 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public final Connection connection;
 
     final Pool pool;
-    /** The state of the request that uses the branch. In a hold, it belongs to the latest call. */
+    /** The state of the request that uses the branch. In a hold, this is the most recent request. */
     RunState state;
     /** The number of open savepoints that mark the start of a call in a hold. */
     int callDepth;
-    /** Set as soon as the branch's name is known, which may be before the prepare. */
+    /** The branch's receipt. It is set as soon as the branch's name is known, which may be before the prepare. */
     Receipt receipt;
     /** Whether the application opened the connection before the run. If so, its session locks must be preserved. */
     boolean borrowed;
     /**
-     * Whether the session's read-only default may have changed. The database applies that default to new transactions,
-     * but not to the savepoints that stand in for them.
+     * Whether the session's read-only default may have changed. The database applies that default only to real
+     * transactions, so the library must apply it to local transactions, which are savepoints.
      */
     private boolean readOnlyMayDiffer;
 
@@ -139,7 +139,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return product == Product.MYSQL ? SqlText.CATALOG : "search_path";
     }
 
-    /** Returns whether REPEATABLE READ takes its snapshot at the first nonlocking read, possibly after taking locks. */
+    /**
+     * Returns whether REPEATABLE READ delays its snapshot until the first nonlocking read. If so, a transaction that
+     * locks a row first and reads afterwards expects to see everything committed before it acquired the lock.
+     */
     boolean takesSnapshotLate() {
         return false;
     }
@@ -160,9 +163,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
     /**
-     * Returns whether the branch must be prepared even if it wrote nothing. There are two such cases. A service with
-     * callbacks learns the outcome by polling a prepared branch, which is then called <em>watched</em>. In a
-     * serializable run, the database must keep tracking the branch's reads until the decision (L17).
+     * Returns whether the branch must be prepared even if it wrote nothing. There are two such cases. First, a service
+     * that has registered commit or rollback callbacks needs the run's outcome, and learns it by polling the state of a
+     * prepared branch. That branch is said to be <em>watched</em>. Second, in a serializable run, the database must
+     * keep tracking the branch's reads until the decision (rule L17 in docs/design/serializable.md).
      */
     final boolean isPreparedEvenIfOnlyRead(boolean watched) {
         return watched || state.terms.serializable();
@@ -188,12 +192,15 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     abstract void endRead() throws SQLException;
 
     /**
-     * Reverts the session changes made by {@link #begin}, after {@link #commitOnePhase} or {@link #rollback}. If the
-     * application left a session lock behind, this releases the lock and throws.
+     * Reverts the session changes made by {@link #begin}. Call it after {@link #commitOnePhase} or {@link #rollback}.
+     * If the application left a session lock behind, this releases the lock and throws.
      */
     void restoreSession() throws SQLException {}
 
-    /** Rolls back an unprepared branch. {@link OnePhase} relies on this method always contacting the server. */
+    /**
+     * Rolls back an unprepared branch. This must always contact the server, because after a failed commit
+     * {@link OnePhase} treats a successful rollback as evidence that the server did not crash.
+     */
     abstract void rollback() throws SQLException;
 
     /** Commits or rolls back the prepared branch. */
@@ -211,7 +218,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     /**
      * Returns the database's participant names if the isolation level prevents lost updates there, and otherwise an
-     * empty list. The run must not write to these participants in a later branch. Call this after the branch ends.
+     * empty list. Call this after the branch ends. The protection ends with the branch, so the run must not write to
+     * these participants afterwards: a write based on this branch's reads could overwrite a concurrent update.
      */
     List<String> protectedReads(Isolation level) throws SQLException {
         return List.of();
@@ -242,14 +250,15 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     // Application statements
 
     /**
-     * Sends any SQL that must precede a statement. If the statement is a {@link BeginCarrier}, the SQL that begins the
-     * branch may be deferred, so that {@link #execute} can send both in one round trip.
+     * Sends any SQL that must precede a statement. If {@code mayCarryBegin} is set, the SQL that begins the branch may
+     * be deferred, so that {@link #execute} can send it in the same round trip as the statement (see
+     * {@link BeginCarrier}).
      */
     public abstract void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException;
 
     /**
-     * Executes the statement, together with the SQL that begins the branch if that has not been sent yet. In that case,
-     * {@code running} receives the combined JDBC statement so that it can be cancelled.
+     * Executes the statement, together with the SQL that begins the branch if that has not been sent yet. If the two
+     * are combined, {@code running} receives the combined JDBC statement so that it can be cancelled.
      */
     <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
         return carrier.call();
@@ -267,8 +276,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     void afterSuccess(SqlText text) {}
 
     /**
-     * Records the session settings that a successful statement changed, so that they are not mistaken for hidden
-     * changes made by a function.
+     * Records the session settings that a successful statement changed, so that they are not mistaken for changes made
+     * inside one of the application's stored functions.
      */
     public void keepSettings(SqlText text) {}
 
@@ -315,12 +324,12 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns a function that asks the database whether anything has been written since the function was created. The
-     * SQL text alone cannot show that, because a SELECT may call a function that writes.
+     * Returns a probe that asks the database whether the branch has written since this method was called. The SQL text
+     * alone cannot show that, because a SELECT may call a stored function that writes.
      *
-     * <p>Set a savepoint immediately after calling this method. PostgreSQL tracks writes per savepoint, so the function
-     * is valid only while that savepoint is the outermost one, not counting the savepoints at the start of a hold's
-     * calls.
+     * <p>Set a savepoint immediately after calling this method. PostgreSQL tracks writes per savepoint, so the probe is
+     * valid only while that savepoint is the outermost one. The savepoints that mark the start of each call in a hold
+     * do not count.
      */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -341,8 +350,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public void endLocalSettings() {}
 
     /**
-     * Used instead of {@link #endLocalSettings} after several queries ran in one savepoint. The run fails if any of
-     * them changed a setting.
+     * Replaces {@link #endLocalSettings} when consecutive queries have shared one savepoint to save round trips.
+     * Settings were not restored between those queries, so the run fails if any of them changed one.
      */
     public void endSharedReads() {}
 
@@ -352,8 +361,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Like {@link #suspendLocalSettings}, but for use inside a savepoint that will be rolled back. The rollback
-     * restores the values, so no round trip is needed to save them.
+     * Suspends the current local transaction's SET LOCAL values without fetching them, which saves a round trip
+     * compared with {@link #suspendLocalSettings}. Use it only inside a savepoint that will be rolled back, because
+     * only that rollback restores the values.
      */
     public void hideLocalSettings() {}
 
@@ -405,8 +415,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         String message = String.valueOf(e.getMessage());
         Matcher secondCall = SECOND_CALL.matcher(message);
 
-        // PostgreSQL reports an unknown schema or function. MariaDB and MySQL report a missing EXECUTE privilege or an
-        // unknown procedure.
+        // If Concordat's routines are not installed for this user, PostgreSQL reports an unknown schema or function.
+        // MariaDB and MySQL report a missing EXECUTE privilege or an unknown procedure.
         boolean routineIsMissing = sqlState.equals("3F000")
                 || sqlState.equals("42883")
                 || e.getErrorCode() == 1370
@@ -422,7 +432,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         if (sqlState.equals("53200")) { // The server has reached max_prepared_transactions.
             return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
         } else if (sqlState.equals("YC001") && secondCall.find()) {
-            // A hold cannot merge the caller's branch with a service's branch, so a caller needs different advice.
+            // The run has tried to begin a second branch in this database. The usual remedy is a hold, but a caller
+            // cannot share a service's held branch, so it gets different advice.
             String advice = state.role == RunState.Role.SERVICE
                     ? state.holding.adviceForSecondCall()
                     : Holding.adviceForSameDatabase();
@@ -443,9 +454,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns whether a one-phase commit may have taken effect despite this error. An error raised by the driver proves
-     * nothing. Neither does a cancellation: if one arrives during the commit, PostgreSQL can report it afterwards,
-     * while logging the statement's duration.
+     * Returns whether a one-phase commit may have taken effect despite this error. An error that originates in the
+     * driver says nothing about what the server did. A query cancellation is also inconclusive, because PostgreSQL can
+     * finish the commit and notice the cancellation only while logging the statement's duration.
      */
     final boolean canFollowCommit(SQLException error) {
         String sqlState = Objects.requireNonNullElse(error.getSQLState(), "");

@@ -12,9 +12,9 @@ import java.util.stream.Collectors;
 import javax.sql.DataSource;
 
 /**
- * Recognizes data sources whose connections are interchangeable. A request uses only one connection per data source. If
- * a data source routed connections or selected a tenant on checkout, later statements would silently go to the wrong
- * database or tenant.
+ * Recognizes data sources whose connections are interchangeable. This matters because the library serves all of a
+ * request's checkouts from a data source with one connection. If a data source routed connections or selected a tenant
+ * on checkout, later statements would silently go to the wrong database or tenant.
  *
  * <p>This class also reads pool settings that JDBC does not expose. It uses reflection, so that the library does not
  * depend on any pool.
@@ -22,7 +22,7 @@ import javax.sql.DataSource;
 public final class KnownPools {
     /**
      * Name prefixes of known pools. They are matched against the class that declares getConnection, because an
-     * application's subclass may override that method.
+     * application's subclass may override that method to route connections.
      */
     private static final List<String> IMPLEMENTATIONS = List.of(
             "com.zaxxer.hikari.",
@@ -65,8 +65,8 @@ public final class KnownPools {
     private static final List<String> URL_GETTERS = List.of("getJdbcUrl", "getUrl", "getURL");
 
     /**
-     * URL prefixes of unsupported databases. An unlisted driver may wrap a supported one, so it can be checked only
-     * after connecting.
+     * URL prefixes of unsupported databases. Any other URL may belong to a wrapper around a supported driver, so its
+     * database can be identified only after connecting.
      */
     private static final List<String> UNSUPPORTED_DRIVERS = List.of(
             "jdbc:h2:", "jdbc:hsqldb:", "jdbc:derby:", "jdbc:sqlite:", "jdbc:oracle:", "jdbc:sqlserver:", "jdbc:db2:");
@@ -97,7 +97,10 @@ public final class KnownPools {
                 .findFirst();
     }
 
-    /** Returns whether the pool enlists its connections in JTA's transactions, even if no manager is configured. */
+    /**
+     * Returns whether the pool enlists its connections in JTA transactions. The result does not depend on whether a
+     * transaction manager is configured.
+     */
     public static boolean belongsToJta(DataSource pool) {
         // Agroal's API package contains only the no-op integration, so any other class means that JTA is in use.
         Object integration = get(pool, "getConfiguration.connectionPoolConfiguration.transactionIntegration");

@@ -32,8 +32,8 @@ final class Mysql extends Dialect {
                     + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
     /**
-     * Reads innodb_snapshot_isolation, which exists only in MariaDB. MySQL gets a constant instead, because its SHOW
-     * VARIABLES would change the write counters.
+     * Reads innodb_snapshot_isolation, which exists only in MariaDB. MySQL gets a constant instead, because running
+     * SHOW VARIABLES there would change the write counters.
      */
     static final String SNAPSHOT_ISOLATION =
             "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
@@ -53,7 +53,7 @@ final class Mysql extends Dialect {
 
     /** Whether the SQL of any statement looked like a write, which makes comparing the counters unnecessary. */
     private boolean lookedLikeWrite;
-    /** The write counters before the branch's first apparent read, or null if there has been none. */
+    /** The write counters from just before the first statement that looked like a read, or null if not yet taken. */
     private List<String> initialCounters;
     /** The cached write counters, or null if a statement may have changed them. */
     private List<String> counters;
@@ -74,8 +74,8 @@ final class Mysql extends Dialect {
 
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
-        // The routines for a database named bank live in concordat_bank. Resolve the name now, because the application
-        // may switch to a tenant's database later.
+        // Concordat's stored routines are in a separate database: concordat_bank, if the application's is named bank.
+        // Resolve the name now, because the application may switch to a tenant's database later.
         String catalog = connection.getCatalog();
         routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
 
@@ -83,9 +83,10 @@ final class Mysql extends Dialect {
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
-            // After losing its connection, the driver repeats the transaction in a new session. Connector/J 3.4 also
-            // repeats the last statement before the transaction, so make that a no-op. Repeating begin_branch would
-            // make the new session look like the original, and it could commit the work twice.
+            // With transactionReplay, the MariaDB driver replays the transaction in a new session after losing its
+            // connection. Connector/J 3.4 also replays the statement that preceded the transaction, so make that
+            // statement a no-op. If begin_branch were replayed, the library would mistake the new session for the
+            // original, and the work could be committed twice.
             run("DO 0");
         }
         if (isolation != Isolation.DEFAULT) {
@@ -93,14 +94,16 @@ final class Mysql extends Dialect {
         }
         run("XA START " + xid());
         if (state.isHeldCall() || state.terms.serializable()) {
-            // InnoDB joins a transaction only when a table is first used, and a rollback to an earlier savepoint
-            // releases all its read locks and its snapshot. To prevent that, hold_branch uses a table now.
+            // These branches must keep their read locks and snapshot. InnoDB releases both on a rollback to a savepoint
+            // that was set before the transaction first accessed a table. hold_branch therefore accesses a table now,
+            // before any savepoint exists.
             run(call("hold_branch", ""));
         }
     }
 
     /**
-     * Returns whether MariaDB's transactionReplay option is on. The driver's URL includes options set as properties.
+     * Returns whether MariaDB's transactionReplay option is on. Checking the URL is sufficient, because the URL that
+     * the driver reports also includes options that were set as properties.
      */
     private boolean replaysTransactions() throws SQLException {
         if (pool.knownWithoutReplay) {
@@ -144,7 +147,7 @@ final class Mysql extends Dialect {
 
     /**
      * Returns whether the connection still has the session that began the branch. With transactionReplay, the MariaDB
-     * driver can replay the transaction in a new session, which lacks the variable that was set before XA START.
+     * driver can replay the transaction in a new session, where the user variable set by begin_branch is missing.
      */
     @Override
     boolean hasFirstSession() {
@@ -176,7 +179,7 @@ final class Mysql extends Dialect {
         List<String> statements = new ArrayList<>(List.of(first));
         statements.add(call("end_branch", borrowed));
 
-        // MySQL's driver reports the product name MySQL for both servers.
+        // Check the version string, because MySQL's driver reports the product name as MySQL even for MariaDB.
         if (connection.getMetaData().getDatabaseProductVersion().contains("MariaDB")) {
             run("BEGIN NOT ATOMIC " + String.join("; ", statements) + "; END");
         } else {
@@ -204,8 +207,8 @@ final class Mysql extends Dialect {
     }
 
     /**
-     * Falls back to the pool's last known participant name. The database returns no name if it refuses to begin the
-     * branch, for example during a drain.
+     * Returns the participant's name, falling back to the last name seen on this pool. The database returns no name if
+     * it refuses to begin the branch, for example during a drain.
      */
     @Override
     String participant() {
@@ -303,7 +306,7 @@ final class Mysql extends Dialect {
 
     @Override
     public void releaseSavepoint(String name) {
-        // Leaving the savepoint is cheaper than a round trip to release it, and reusing its name replaces it.
+        // Skip the release to save a round trip. The next savepoint with the same name replaces this one.
     }
 
     @Override

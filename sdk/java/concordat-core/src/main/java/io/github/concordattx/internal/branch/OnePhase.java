@@ -47,9 +47,8 @@ public final class OnePhase {
     /** Ends the branch and returns true if it wrote nothing. Otherwise the branch stays open. */
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
-        // Nothing is prepared here, but this flag makes the caller notify the cluster if the run fails. After a
-        // failover, a database refuses branches until the cluster has checked it, and the notification tells the
-        // cluster that a check may be needed (F3).
+        // After a failover, a database refuses branches until the cluster has checked it, so the cluster must be told
+        // if this run fails (F3). Setting this flag makes the caller do that, even though nothing is prepared here.
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;
@@ -66,15 +65,15 @@ public final class OnePhase {
         try {
             dialect.commitOnePhase();
         } catch (SQLException e) {
-            // MariaDB's driver can reconnect and replay the transaction. An error from that second session does not
-            // show whether the commit in the first session succeeded.
+            // After losing its connection, MariaDB's driver can reconnect and replay the transaction. An error from the
+            // new session does not show whether the commit in the original session succeeded.
             boolean isAboutThisCommit = dialect.hasFirstSession();
             branch.failOwn(e);
             branch.rollback();
 
-            // The rollback is certain if the error itself reports one. Otherwise, two conditions must hold: the error
-            // is of a kind that cannot occur after a commit, and the rollback above succeeded. The second condition is
-            // needed because a crashing server can send any SQLSTATE.
+            // The transaction has certainly rolled back if the error says so. Otherwise, two conditions must hold: the
+            // error is of a kind that cannot occur after a commit, and the rollback above succeeded. The second
+            // condition is needed because a crashing server can send any SQLSTATE.
             boolean confirmed = (branch.rolledBack && !dialect.canFollowCommit(e)) || dialect.reportsRollback(e);
             return isAboutThisCommit && confirmed ? Outcome.NO_COMMIT : new Outcome(false, e);
         } catch (RuntimeException ofDriver) {

@@ -22,7 +22,7 @@ public final class Pool {
     final String participant;
     /** Whether the application has declared that the connections are interchangeable; see {@link #isPlain}. */
     private final boolean declaredPlain;
-    /** Whether the library recognizes the pool's class, and therefore needs no such declaration. */
+    /** Whether the library recognizes the pool's class, and so knows that its connections are interchangeable. */
     private final boolean known;
     /** The auto-commit mode of connections fresh from the pool. */
     private volatile boolean autoCommit = true;
@@ -41,17 +41,20 @@ public final class Pool {
     /** Whether the database is PostgreSQL. It is false until the first branch has connected. */
     volatile boolean knownAsPostgres;
     /**
-     * Whether MariaDB's transactionReplay option, which repeats a transaction after a reconnect, is known to be off.
+     * Whether the MariaDB driver's transactionReplay option, which repeats a transaction after a reconnect, is known to
+     * be off.
      */
     volatile boolean knownWithoutReplay;
     /**
-     * Whether the table concordat.setting has any entries. An administrator uses it to list the settings that stored
-     * functions may change, and every branch must then save and restore those settings. This flag is never reset.
+     * Whether the table concordat.setting has any entries. An administrator uses it to list the settings that the
+     * application's stored functions may change, and every branch must then save and restore those settings. This flag
+     * is never reset.
      */
     volatile boolean listsSettings;
     /**
-     * The participant name to use in reports, or null. It is queried after a failure in PostgreSQL, and taken from the
-     * latest receipt in MariaDB and MySQL.
+     * The database's participant name, or null if it is not yet known. Failure reports use it when a branch does not
+     * know its own participant. In PostgreSQL, the name is queried after a failure. In MariaDB and MySQL, it is taken
+     * from the latest receipt.
      */
     volatile String onlyParticipant;
 
@@ -118,7 +121,10 @@ public final class Pool {
         return !known || KnownPools.hasCheckoutHooks(dataSource);
     }
 
-    /** Fails the run unless the connections are interchangeable, because a request uses just one of them. */
+    /**
+     * Fails the run unless the connections are interchangeable, because a request runs all of its statements on the
+     * first connection that it acquires.
+     */
     public void checkUseInRun(RunState run) {
         if (!isPlain()) {
             throw run.refuse(

@@ -27,14 +27,14 @@ import java.util.stream.Collectors;
  * Implements a branch in PostgreSQL. To save round trips, the library's own statements are queued in {@code pending},
  * and sent as one batch when a result is needed or the application executes a statement.
  *
- * <p>A branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in stored routines
- * in the {@code concordat} schema, such as begin_branch and keep_locks. The <em>opening statements</em>, BEGIN and the
- * call to begin_branch, are deferred too, and can share a round trip with the application's first statement (see {@link
- * BeginCarrier}).
+ * <p>A branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in the routines
+ * that Concordat installs in the database, such as begin_branch and keep_locks. The <em>opening statements</em>, BEGIN
+ * and the call to begin_branch, are deferred too, and can share a round trip with the application's first statement
+ * (see {@link BeginCarrier}).
  *
  * <p>Two kinds of session state need special care. The application's local transactions are savepoints, and a SET LOCAL
- * survives the release of a savepoint, so routines save and restore such settings. Session-level advisory locks must
- * last until the global commit, so routines transfer them to the prepared transaction.
+ * survives the release of a savepoint, so Concordat's routines save and restore such settings. Session-level advisory
+ * locks must last until the global commit, so other routines transfer them to the prepared transaction.
  */
 final class Postgres extends Dialect {
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
@@ -42,16 +42,17 @@ final class Postgres extends Dialect {
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
     /**
-     * The SQLSTATE with which begin_branch asks the library to track settings. An administrator can list the settings
-     * that stored functions change. If the database has such a list, the branch must begin again, this time calling
-     * remember_settings first to record their values.
+     * The SQLSTATE with which begin_branch asks the library to track settings. The library cannot see a SET inside one
+     * of the application's stored functions, so an administrator can list the affected settings in the database. If
+     * such a list exists, the branch must begin again, this time calling remember_settings first to record their
+     * values.
      */
     private static final String LISTS_SETTINGS = "YC006";
 
     private static final String NO_SUCH_SAVEPOINT = "3B001";
     /**
-     * SQLSTATE prefixes attributed to the opening statements: refusals by begin_branch, and loss of the session, which
-     * ends the branch no matter which statement was running.
+     * The SQLSTATE prefixes that mean the branch failed to begin, even if an application statement shared the round
+     * trip. Either begin_branch rejected the branch, or the session was lost.
      */
     private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
 
@@ -163,7 +164,10 @@ final class Postgres extends Dialect {
         end("CALL concordat.allow_one_phase_commit()", "COMMIT");
     }
 
-    /** Uses COMMIT, because ROLLBACK could undo the statement with which the application reset a tenant's schema. */
+    /**
+     * Ends a branch that only read. This uses COMMIT, because ROLLBACK would undo the application's session settings,
+     * such as a final reset of search_path.
+     */
     @Override
     void endRead() throws SQLException {
         end("CALL concordat.end_read_only_branch()", "COMMIT");
@@ -180,7 +184,10 @@ final class Postgres extends Dialect {
         forgettingReceiptsOnError(this::flush);
     }
 
-    /** Clears the pool's cached receipts on error. They may all be stale, and a retry may use another connection. */
+    /**
+     * Runs a step, and clears the cached receipts of all the pool's connections if it fails. After a database restart
+     * or failover they are all stale, and would make a retry on another connection fail too.
+     */
     private <T> T forgettingReceiptsOnError(Work<T, SQLException> step) throws SQLException {
         try {
             return step.call();
@@ -281,7 +288,8 @@ final class Postgres extends Dialect {
 
     @Override
     public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
-        // Session-level changes need to be saved only in a hold, where another call may follow.
+        // Save the settings that the statement will change, so that they can be restored. Session-level settings need
+        // this only in a hold, where the next call must not inherit them.
         if (!text.localSettings().isEmpty()
                 || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
             tracksSettings = true;
@@ -290,8 +298,9 @@ final class Postgres extends Dialect {
         }
         keepLocks(text); // If this queries the database, it also sends the opening statements.
 
-        // Normally, send the queued SQL now. Leave it for execute() only if it can share a round trip with the
-        // application's statement, and a branch has already begun successfully on this pool at this isolation level.
+        // Send the queued SQL now, unless execute() can combine it with the application's statement. Errors in a
+        // combined round trip are harder to attribute, so combine them only after a branch has begun successfully on
+        // this pool at this isolation level.
         boolean canDeferBegin = pendingBegin != null && pool.provenLevels.contains(pendingBegin.isolation);
         if (!mayCarryBegin || !canDeferBegin || text.changesSettings()) {
             flush();
@@ -332,8 +341,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Tells the database that the application changed these settings deliberately. This is needed even if the branch
-     * does not track settings, because mark_branch rejects any unannounced change of role or search_path.
+     * Tells the database that the application deliberately changed the session settings named in the statement. This is
+     * needed even if the branch does not track settings, because mark_branch rejects any unannounced change of role or
+     * search_path.
      */
     @Override
     public void keepSettings(SqlText text) {
@@ -345,14 +355,14 @@ final class Postgres extends Dialect {
     /**
      * Makes session-level advisory locks last until the global commit. Suppose that a handler takes a lock, writes and
      * unlocks. The next session to get the lock would not see the write, which is not committed yet. The keep_locks
-     * routine therefore acquires each lock a second time. It runs before and after every statement that takes or
-     * releases one.
+     * routine therefore acquires each lock a second time, so that it survives the handler's unlock. The routine runs
+     * before and after every statement that takes or releases such a lock.
      */
     private void keepLocks(SqlText text) throws SQLException {
         boolean changes = text.changesAdvisoryLocks();
 
-        // Reading pg_locks is slow, so postpone it until just before the branch's first advisory lock. Any later, the
-        // branch's locks would be indistinguishable from those that the connection already held.
+        // List the locks that the connection held before the branch began. Reading pg_locks is slow, so this is done at
+        // the last possible moment: just before the branch takes an advisory lock of its own.
         if (exemptLocks == null && (changes || text.has(SqlText.Form.TRANSACTION_LOCK))) {
             exemptLocks = query("SELECT concordat.exempt_locks()");
         }
@@ -382,7 +392,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void setSavepoint(String name) {
-        queueRestore(); // Restore first, or a rollback to this savepoint would bring the old settings back.
+        queueRestore(); // Must come first, or a rollback to this savepoint would undo the restore.
         pending.add("SAVEPOINT " + name);
     }
 
@@ -441,7 +451,7 @@ final class Postgres extends Dialect {
 
     @Override
     public Work<Boolean, SQLException> watchWrites() {
-        // The next savepoint is nested inside those that mark the calls of a hold.
+        // In a hold, each call adds one savepoint level. The savepoint to watch will be one level deeper.
         int depth = callDepth + 1;
         return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::pg_catalog.text")
                 .equals("true");
@@ -591,7 +601,7 @@ final class Postgres extends Dialect {
         statement.setLong(6, lockKey(state.terms.name()));
     }
 
-    /** Hashes a run's name to its advisory lock key. The lock_key routine would otherwise do this in the database. */
+    /** Computes the key of the advisory lock that identifies a run. It must match Concordat's lock_key routine. */
     private static long lockKey(String run) {
         try {
             byte[] hash = MessageDigest.getInstance("SHA-256").digest(run.getBytes(StandardCharsets.UTF_8));

@@ -6,10 +6,10 @@ import java.util.Set;
 /**
  * The result of scanning an SQL string, as specified by {@code sdk/testdata/statements.json}. Scanning is only a
  * heuristic: {@code SELECT debit(1)} looks like a read, but writes. The library may use the result to be more cautious,
- * but never as proof that a statement is safe to undo.
+ * but never as proof that a statement wrote nothing.
  *
  * @param localSettings the settings changed for the current transaction. The names are safe to embed in an SQL literal
- * @param sessionSettings the settings changed for the session, which are equally safe to embed
+ * @param sessionSettings the settings changed for the session. These names are also safe to embed
  */
 public record SqlText(
         Set<Trait> traits,
@@ -24,11 +24,11 @@ public record SqlText(
 
     /** Effects that the SQL may have, and that need special handling in a branch. */
     public enum Trait {
-        /** Begins or ends a transaction, or resets the session state that protects the branch. */
+        /** Begins or ends a transaction, or resets settings that the branch depends on, as RESET ALL does. */
         CONTROL,
         /** Uses PostgreSQL's LISTEN or NOTIFY, after which a transaction cannot be prepared. */
         NOTIFY,
-        /** Takes a session lock that cannot be kept until the global commit. */
+        /** Takes a session lock that the library cannot keep until the global commit, such as MySQL's GET_LOCK. */
         SESSION_LOCK,
         /** Takes a PostgreSQL session-level advisory lock. */
         ADVISORY_LOCK,
@@ -59,13 +59,13 @@ public record SqlText(
         SETS_ISOLATION,
         /** Takes a PostgreSQL transaction-level advisory lock. */
         TRANSACTION_LOCK,
-        /** Is a query that calls only harmless built-in functions. */
+        /** Is a query that calls no functions other than built-in ones without side effects. */
         PLAIN,
         /** Is any statement that is not {@link #PLAIN}. */
         NOT_PLAIN
     }
 
-    /** Describes a driver method that reaches the database without any SQL to scan. */
+    /** Returns an instance with the given traits, for a JDBC method that uses the database but takes no SQL. */
     public static SqlText of(Trait... traits) {
         return new SqlText(Set.of(traits), Set.of(), Set.of(), Set.of(), List.of());
     }
@@ -82,7 +82,10 @@ public record SqlText(
         return traits.contains(trait);
     }
 
-    /** Returns whether the SQL appears free of side effects. A view could still write or change a setting. */
+    /**
+     * Returns whether the SQL appears free of side effects. It could still read a view that calls a function, and that
+     * function could write or change a setting.
+     */
     public boolean isPlainRead() {
         return has(Form.PLAIN) && !has(Form.NOT_PLAIN) && traits.isEmpty();
     }

@@ -11,9 +11,10 @@ import java.util.HashMap;
 import java.util.Map;
 
 /**
- * Implements a branch in test mode as an ordinary transaction, or as a savepoint inside the test's transaction. It uses
- * only portable JDBC, so it cannot ask the database whether a statement wrote. For the same reason, a SET LOCAL stays
- * in effect until the run ends.
+ * Implements a branch in test mode, in which an application's tests run without a cluster. The branch is an ordinary
+ * transaction, or a savepoint if the test has already begun a transaction. This class uses only portable JDBC, so it
+ * infers writes from the SQL text instead of asking the database. It also cannot revert a SET LOCAL when a local
+ * transaction commits, so the setting stays in effect until the run ends.
  */
 final class TestModeDialect extends Dialect {
     private final boolean inTestTransaction;
@@ -43,7 +44,7 @@ final class TestModeDialect extends Dialect {
         connection.setAutoCommit(false);
     }
 
-    /** Treats every branch as prepared, with a dummy receipt, so that it stays open until {@link #settle} is called. */
+    /** Issues a dummy receipt and always returns true, so that the branch stays open until {@link #settle}. */
     @Override
     boolean needsPrepare(boolean watched) {
         receipt = new Receipt("test", state.id, state.terms.run(), "test");
@@ -89,7 +90,9 @@ final class TestModeDialect extends Dialect {
         }
     }
 
-    /** Nothing was really prepared, so the commit can still fail, for example on a deferred constraint. */
+    /**
+     * Commits the branch. It was never really prepared, so this can still fail, for example on a deferred constraint.
+     */
     private void commit() throws SQLException {
         try {
             connection.commit();

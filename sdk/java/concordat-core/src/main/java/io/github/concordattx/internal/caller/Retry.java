@@ -48,14 +48,16 @@ final class Retry {
         long start = Timers.now();
         long deadline = start + options.deadline();
 
-        // A framework can veto retries, for example because a rollback would detach JPA entities loaded earlier.
+        // A framework can veto retries. For example, a rollback detaches JPA entities that were loaded before the
+        // transaction, so a retry could not safely use them.
         Optional<String> obstacle = FrameworkHooks.obstacleToRetry();
         int maxRetries = obstacle.isPresent() ? 0 : options.maxRetries();
         int repeatedCalls = 0;
         ConcordatException last = null;
 
         for (int retries = 0; ; retries++) {
-            // Find the leader before doing any work, so that the run takes no locks while the cluster cannot decide.
+            // Find the leader before doing any work, so that the run takes no locks while the cluster is unable to
+            // commit it.
             ClusterClient.Status status;
             String id;
             try {
@@ -63,8 +65,8 @@ final class Retry {
                 id = options.idFor(status);
                 checkFree(options.id(), deadline);
             } catch (ConcordatException.ClusterError e) {
-                // Near the deadline, a retry has almost no time to reach the cluster. Report the previous run's error,
-                // which explains why time ran out.
+                // Near the deadline, this error may only mean that too little time was left to reach the cluster. In
+                // that case, throw the previous run's error, which is the underlying cause.
                 boolean outOfTime = Timers.now() + ClusterClient.MAX_PAUSE >= deadline;
                 if (last == null || !outOfTime) {
                     throw e;
@@ -89,7 +91,7 @@ final class Retry {
             } catch (Run.Failed failed) {
                 report.runFailed(request, failed.exception);
                 if (failed.exception instanceof ConcordatException.UnknownOutcome) {
-                    throw failed.exception; // An earlier run's exception would wrongly imply a rollback.
+                    throw failed.exception; // This run may have committed, so never report an earlier run's error.
                 }
 
                 // If the deadline cut this run short, the previous run's error is more informative.
@@ -114,8 +116,8 @@ final class Retry {
                 continue;
             }
 
-            // No retry is possible, so choose the error to throw. If the run recorded no failure of its own, it got as
-            // far as the commit request.
+            // No retry is possible, so choose the error to throw. If no failure was recorded during the run, it must
+            // have been the commit request that failed.
             boolean failedAtSubmit = request.run.failure() == null;
             if (failedAtSubmit) {
                 // The cluster may have refused the run because another caller committed the same id.
@@ -147,7 +149,10 @@ final class Retry {
         return Timers.now() < deadline;
     }
 
-    /** Throws if the application's chosen id has already been used. Waits while that transaction is undecided. */
+    /**
+     * Throws if the application's chosen id has already been used. If a transaction with that id is still undecided,
+     * first waits for its outcome.
+     */
     private void checkFree(String chosenId, long deadline) {
         if (chosenId == null) {
             return;

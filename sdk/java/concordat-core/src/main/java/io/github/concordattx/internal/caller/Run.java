@@ -29,8 +29,8 @@ import java.util.stream.Stream;
  */
 final class Run {
     /**
-     * Signals that the run did not commit, or that its outcome is unknown. A dedicated type keeps this distinct from
-     * anything that the function itself throws.
+     * Signals that the run did not commit, or that its outcome is unknown. A dedicated type distinguishes this signal
+     * from anything that the function itself throws.
      */
     @SuppressWarnings("serial")
     static final class Failed extends Exception {
@@ -93,7 +93,7 @@ final class Run {
                 throw e;
             }
 
-            // A driver or callback threw after the commit was requested, so this must not be reported as a rollback.
+            // A driver or callback threw after the commit was requested, so the run may have committed.
             String id = request.run.id;
             throw new Failed(inOnePhase ? UnknownOutcomes.ofOnePhase(id, e) : UnknownOutcomes.unanswered(id, e), false);
         }
@@ -125,8 +125,8 @@ final class Run {
             request.run.checkTimeout();
             giveUp();
 
-            // The function may have wrapped a conflict in its own exception. Report the conflict, so that it is
-            // retried.
+            // The function may have wrapped a conflict in its own exception. Report the conflict, so that the
+            // transaction is retried.
             if (request.run.failureOverrides(e)) {
                 throw failed(e);
             }
@@ -183,8 +183,8 @@ final class Run {
     /** Converts the run's recorded failure into an exception, and decides whether a retry may succeed. */
     private Failed failed(Throwable thrown) {
         Failure failure = request.run.failure();
-        // A service found that the run had already used its database. If we know of no earlier call to that database, a
-        // proxy probably sent the call twice, and a retry may succeed (L3).
+        // SECOND_CALL means that a service found another branch of this run in its database. If no earlier response
+        // mentioned that database, a proxy probably delivered the call twice, and a retry may succeed (L3).
         boolean repeatedCall = failure.kind() == Failure.Kind.SECOND_CALL
                 && !request.run.receipts.protectedReads().contains(failure.participant())
                 && request.run.receipts.all().stream()
@@ -198,8 +198,8 @@ final class Run {
         settle(false);
         request.sender.dropHolds();
 
-        // If a response was lost, a branch may be prepared although its receipt never arrived. The Release frees its
-        // locks.
+        // If a response was lost, a branch may be prepared although its receipt never arrived. A Release lets the agent
+        // roll back that branch and free its locks.
         boolean mayHaveLeftBranches = request.hasCalled() || request.branches.haveTriedToPrepare();
         if (mayHaveLeftBranches) {
             release();
@@ -235,9 +235,9 @@ final class Run {
     }
 
     /**
-     * Returns whether the Submit must identify this run. Receipts always belong to a specific run. The run must also be
-     * identified if the application chose the id, because another caller could submit the same id with the same
-     * payloads.
+     * Returns whether the Submit must name this run in addition to the transaction id. It must if there are receipts,
+     * which always belong to a specific run. It also must if the application chose the id, so that the cluster can tell
+     * this run from another caller's submission of the same id and payloads.
      */
     private boolean namesRun() {
         return chosenId || !all().isEmpty();
@@ -248,7 +248,10 @@ final class Run {
         return Stream.concat(request.run.receipts.all().stream(), own.stream()).toList();
     }
 
-    /** Asks the cluster to commit, applies its decision to the caller's branches, and returns pending participants. */
+    /**
+     * Asks the cluster to commit, applies its decision to the caller's branches, and returns the participants that have
+     * not applied the commit yet.
+     */
     private List<String> commit() throws Failed {
         boolean hasReceipts = !all().isEmpty();
         if (!hasReceipts && request.hasCalled()) {
@@ -298,7 +301,8 @@ final class Run {
 
     /**
      * Determines the outcome after a Submit returned an error. The error does not rule out a commit, because a proxy
-     * may have repeated the Submit. Only the response to a Release is conclusive.
+     * may have sent the Submit twice, and the other copy may have succeeded. Only the response to a Release is
+     * conclusive.
      */
     private List<String> resolveError(ClusterClient.Tries tries, ConcordatException error) throws Failed {
         Outcome released = namesRun() ? release() : Outcome.UNDECIDED;
@@ -311,8 +315,8 @@ final class Run {
             throw new Failed(UnknownOutcomes.unanswered(request.run.id, error), false);
         }
 
-        // The cluster rejected or aborted the run. Without an ABORT from Release, the prepared branches are left to
-        // the agents, and callbacks receive UNDECIDED. The cluster's error says whether a new run may succeed.
+        // The cluster rejected or aborted the run. Unless the Release confirmed the abort, the prepared branches are
+        // left to the agents, and callbacks receive UNDECIDED. The cluster's error says whether a new run may succeed.
         if (tries.last.action() != ClusterClient.NextAction.RETRY) {
             throw new Failed(error, false);
         }
@@ -325,9 +329,9 @@ final class Run {
     }
 
     /**
-     * Waits until the agents have committed every branch of a committed run, so that the next read sees its writes
-     * (L7). This repeats the Submit, which is idempotent, but this time asks the agents to commit the caller's branches
-     * too.
+     * Waits until the agents have committed every branch of a committed run, so that the caller can read its own writes
+     * (L7). This method repeats the Submit, which is idempotent, but this time asks the agents to commit the caller's
+     * branches too.
      *
      * @return the participants that may not have applied the commit yet
      */

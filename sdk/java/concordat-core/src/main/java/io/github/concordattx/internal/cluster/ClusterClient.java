@@ -44,12 +44,15 @@ import javax.net.ssl.SSLContext;
  *
  * <p>The main requests are <em>Submit</em>, which asks the cluster to commit a run, and <em>Release</em>, which
  * abandons a run. A try that timed out may still take effect, so the client tracks what may have been delivered. The
- * caller needs that to tell a definite rollback from an unknown outcome.
+ * caller needs this information to distinguish a definite rollback from an unknown outcome.
  */
 public final class ClusterClient {
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
-    /** The maximum backoff between tries. A request may therefore give up this long before its deadline. */
+    /**
+     * The maximum backoff between tries. The client gives up if the next backoff would pass the deadline, so a request
+     * can fail up to this long before its deadline.
+     */
     public static final long MAX_PAUSE = 500;
 
     static final long STATUS_TIMEOUT = 1000;
@@ -57,7 +60,7 @@ public final class ClusterClient {
     private static final long RELEASE_WAIT = 1000;
     private static final long RELEASE_TIMEOUT = 10_000;
     private static final long REPORT_TIMEOUT = 1000;
-    /** How long discovery keeps waiting for the leader after another usable node has responded. */
+    /** How long leader discovery keeps waiting for the leader's response once another usable node has responded. */
     private static final long LEADER_WAIT = 100;
 
     /** How long a cached status is used before the nodes are queried again. */
@@ -102,8 +105,8 @@ public final class ClusterClient {
 
         /**
          * Returns the Concordat-Cluster header for a run that began with this status. If the cluster has since been
-         * restored, the header names the new timeline. It never names a different cluster, which would not know the
-         * run's outcome.
+         * restored, the header names the new timeline. If {@code latest} comes from an unrelated cluster, the header
+         * still names the original one, because no other cluster can know the run's outcome.
          */
         String clusterHeaderFor(Status latest) {
             String idAndSlash = cluster.substring(0, cluster.indexOf('/') + 1);
@@ -179,7 +182,7 @@ public final class ClusterClient {
             return switch (text("/details/action")) {
                 case "RESEND" -> NextAction.RESEND;
                 case "RETRY" -> NextAction.RETRY;
-                // No node has answered: the network or a proxy has failed.
+                // An error without an action comes from the network or a proxy, not from a node.
                 case "" -> Set.of(0, 429, 502, 503, 504).contains(status) ? NextAction.RESEND : NextAction.FAIL;
                 default -> NextAction.FAIL;
             };
@@ -237,7 +240,7 @@ public final class ClusterClient {
     /** The cached status, or null if the last discovery found no leader or a try has failed since. */
     private volatile Status status;
 
-    /** The error from the last discovery if every node returned one, and otherwise null. */
+    /** The error from the last discovery if the query failed on every node, and otherwise null. */
     private volatile Reply searchError;
 
     /** The node at which a try last failed, or -1. The next discovery avoids this node. */
@@ -253,9 +256,10 @@ public final class ClusterClient {
     }
 
     /**
-     * Returns a recent status. If {@code beforeRun} is set, this also waits until all Submits that block new runs have
-     * ended. An unanswered Submit may mean that there is no leader, in which case every new run would leave behind
-     * prepared branches that hold locks and cannot be decided (L8).
+     * Returns a recent status. If {@code beforeRun} is set, this method first waits until no Submit is being resent
+     * after an unanswered try (see {@link #submit} for the exception). An unanswered Submit may mean that there is no
+     * leader. Every new run would then leave behind prepared branches, which would hold their locks until a leader is
+     * elected (L8).
      */
     public Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
@@ -315,7 +319,10 @@ public final class ClusterClient {
         }
     }
 
-    /** Queries all nodes concurrently. Prefers the leader. Uses the node that just failed only as a last resort. */
+    /**
+     * Queries all nodes concurrently. Returns the leader's status if possible, and chooses the node that just failed
+     * only as a last resort.
+     */
     @SuppressWarnings("FutureReturnValueIgnored")
     private Status askAll(String id, long deadline) throws InterruptedException {
         readCredentials(id); // Invalid credentials fail here, on the application's thread.
@@ -324,7 +331,8 @@ public final class ClusterClient {
         BlockingQueue<Map.Entry<Integer, Reply>> replies = new LinkedBlockingQueue<>();
         for (int i = 0; i < nodes.size(); i++) {
             int node = i;
-            // Let the request outlive this discovery, so that a slow handshake can finish and benefit the next one.
+            // Let the request outlive this discovery, so that a slow handshake can finish and the next discovery can
+            // reuse the connection.
             Timers.after(0, () -> replies.add(Map.entry(node, askStatus(node, TRY_TIMEOUT))));
         }
 
@@ -370,7 +378,10 @@ public final class ClusterClient {
         return current;
     }
 
-    /** Makes the next requests connect again. An HttpClient cannot close its idle connections, so it is replaced. */
+    /**
+     * Forces later requests to open new connections. An HttpClient cannot close its idle connections, so it is
+     * replaced.
+     */
     void reconnect() {
         Connector last = connector;
         connector = new Connector(last.credentials, newHttpClient(last.http.sslContext()));
@@ -432,8 +443,9 @@ public final class ClusterClient {
     }
 
     /**
-     * Sends a Submit. If {@code blocksRuns} is set, no new run starts while it is unanswered (L8). Pass false for a
-     * Submit with payloads, which may merely be waiting for a slow vote.
+     * Sends a Submit. If {@code blocksRuns} is set, no new run starts while the Submit is being resent after an
+     * unanswered try (L8). Pass false for a Submit with payloads, because a missing answer may then indicate a slow
+     * participant rather than a missing leader.
      */
     public Tries submit(Status start, Map<String, Object> body, long deadline, boolean blocksRuns) {
         return call(start, message(SUBMIT, body), deadline, blocksRuns);
@@ -442,7 +454,7 @@ public final class ClusterClient {
     /**
      * Asks the cluster to abandon a run, even if this thread is interrupted. This waits at most 1 s, after which the
      * request continues in the background so that it can still free the locks. If it never succeeds, the agents roll
-     * back when the run times out.
+     * back the branches when the run times out.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     public Outcome release(Status start, String id, Map<String, Object> body) {

@@ -52,7 +52,7 @@ final class CallSeparation implements CallBoundary {
     private boolean inheritsConnection;
     /** Whether the call has executed a statement, and has therefore set its savepoint. */
     private boolean hasStatement;
-    /** Whether a statement looked like a write or failed, in which case the call is assumed to have written. */
+    /** Whether the call is assumed to have written, because a statement either looked like a write or failed. */
     private boolean wrote;
     /** Whether the call has sent a statement since the database last confirmed that it had not written. */
     private boolean mayHaveWritten;
@@ -145,8 +145,9 @@ final class CallSeparation implements CallBoundary {
 
     /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // If the first statement is evidently a write, the probe is unnecessary unless checkLostLocksAfterCall will use
-        // it. The probe detects writes within the next savepoint, so create it before setting that savepoint.
+        // If the first statement is evidently a write, callHasWritten needs no probe. After lost locks, however,
+        // checkLostLocksAfterCall still needs one, because the statement may not actually change any rows. A probe
+        // monitors the next savepoint to be set, so create the probe first.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }
@@ -180,7 +181,10 @@ final class CallSeparation implements CallBoundary {
         return stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step);
     }
 
-    /** Repeats the lost-update check by asking the database, since an apparent read may write through a function. */
+    /**
+     * Fails the run if this call wrote after an earlier call lost its locks. Unlike {@link #beforeStatement}, this asks
+     * the database, so it also catches a SELECT that wrote through a stored function.
+     */
     void checkLostLocksAfterCall(Branch branch) throws SQLException {
         if (hasStatement && followsLostLocks() && writeProbe.call()) {
             throw branch.run.refuse(LOST_LOCKS);
@@ -198,18 +202,22 @@ final class CallSeparation implements CallBoundary {
         return mayHaveWritten;
     }
 
-    /** Like {@link #callHasWritten}, but sends no query, and also counts writes that were rolled back. */
+    /**
+     * Returns false only if the call is known not to have written. This sends no query, and counts even writes that
+     * were rolled back.
+     */
     boolean callMayHaveWritten() {
         return mayHaveWritten;
     }
 
     /**
-     * Rolls back everything after the first {@code steps} steps, because the caller has not acknowledged the later
-     * ones.
+     * Rolls back everything after the first {@code steps} steps. The caller has not acknowledged the later steps, for
+     * example because a response was lost, so their writes must not commit.
      *
      * <p>This rolls back to a savepoint, and never restarts the database transaction, so that the branch keeps its
-     * snapshot. The caller may depend on that snapshot even if a discarded step established it. For example, a service
-     * between the caller and this one may have answered 404 because of what the step read.
+     * snapshot. The caller may depend on that snapshot even if a discarded step established it. For example, the caller
+     * calls A, A reads from this service, and A responds with 404. The step may be discarded because A failed, but the
+     * caller can still act on the 404.
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);

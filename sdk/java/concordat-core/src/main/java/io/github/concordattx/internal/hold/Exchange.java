@@ -40,7 +40,10 @@ public final class Exchange<R> {
     private static final int MAX_MISSES = 256;
     /** The number of misses after which each resend is delayed by up to 2 ms. */
     private static final int MISSES_BEFORE_PAUSES = 32;
-    /** Pooled connections are bypassed after this many busy answers, or this many consecutive misses at one replica. */
+    /**
+     * The number of "busy" answers, or of consecutive misses at one replica, after which each resend uses a new
+     * connection in order to reach a different replica.
+     */
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
     /** The number of consecutive connection failures after which the whole service is considered down. */
     private static final int MAX_CONNECT_FAILURES = 16;
@@ -227,7 +230,8 @@ public final class Exchange<R> {
     private static ResponseHeader verify(SignedHeader sent, int status, Transport.Headers received) {
         List<String> values = received.values(ResponseHeader.HEADER);
 
-        // A refusal is unsigned, because the service may not have the key. Trust nothing in it except the reason.
+        // A service that refuses to join the transaction does not sign its response, because it may not have the key.
+        // Trust nothing in that header except the reason.
         if (status == 403 && values.size() == 1) {
             ResponseHeader unsigned = ResponseHeader.parse(values.get(0));
             if (unsigned.value().equals(ResponseHeader.REFUSED)) {
@@ -235,7 +239,7 @@ public final class Exchange<R> {
             }
         }
 
-        // Anything else counts only if it was signed for this request: a third party could forge receipts.
+        // Accept any other header only if it was signed for this request, so that a third party cannot forge receipts.
         List<ResponseHeader> verified = values.stream()
                 .flatMap(value -> sent.verifyResponse(value).stream())
                 .map(ResponseHeader::parse)
@@ -284,7 +288,8 @@ public final class Exchange<R> {
         lastMiss = replica;
         newConnections |= missesInARow >= TRIES_BEFORE_NEW_CONNECTIONS;
 
-        // Add jitter. Senders that alternate at a round-robin balancer could otherwise keep missing in lockstep.
+        // Add jitter. If two senders take turns at a round-robin load balancer, each could otherwise reach the same
+        // wrong replica every time.
         pause(misses >= MISSES_BEFORE_PAUSES ? ThreadLocalRandom.current().nextLong(3) : 0);
     }
 

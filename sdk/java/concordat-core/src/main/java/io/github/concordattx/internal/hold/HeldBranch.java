@@ -25,7 +25,10 @@ public final class HeldBranch {
 
     /** Manages the handler's local transactions, which become savepoints in the branch. */
     public final LocalBranch local;
-    /** The database transaction. Its {@code own} and {@code ownRun} execute library SQL, and fail the run on error. */
+    /**
+     * The database transaction. Its {@code own} and {@code ownRun} methods execute the library's SQL, and fail the run
+     * on error.
+     */
     public final Branch branch;
     /** Keeps one savepoint per call, so that a call can be rolled back separately. All calls share this object. */
     private final CallSeparation calls;
@@ -56,8 +59,9 @@ public final class HeldBranch {
         branch.lockedRun(() -> {
             local.endWork(watched, early);
             if (branch.isUsable()) {
-                // If an earlier call locked rows and then released them by a local rollback, a write in this call could
-                // be a lost update. Fail the run in that case.
+                // Suppose that an earlier call ran SELECT FOR UPDATE in a local transaction and then rolled it back,
+                // releasing the row locks. A write based on that read could overwrite a concurrent update, so fail the
+                // run if this call has written.
                 branch.ownRun(() -> calls.checkLostLocksAfterCall(branch));
             }
         });
@@ -89,7 +93,8 @@ public final class HeldBranch {
      */
     void rewind(int steps) {
         branch.lockedRun(() -> {
-            // The dialect is null if the branch has already given up its connection, for example after a timeout.
+            // The dialect wraps the connection, and is null if the branch has already released it, for example after a
+            // timeout.
             if (branch.dialect() != null) {
                 branch.ownRun(() -> calls.rewind(branch.dialect(), steps));
             }
@@ -104,7 +109,7 @@ public final class HeldBranch {
             }
 
             // Clean up as a pool would when a connection is returned. If the call changed settings, also remember that
-            // the connection must be discarded when the hold ends.
+            // the connection must be discarded when the hold ends, so that they cannot leak to its next user.
             calls.endCall(local.haveTouchedSettings());
             local.closeStatements();
             if (calls.hasStatement()) {

@@ -17,7 +17,7 @@ import java.util.concurrent.Future;
  *
  * <p>A service cannot know whether its response reached the caller. Each call is therefore recorded as a <em>step</em>
  * and answered with a <em>ticket</em>, a token that names that step. The next request presents the last ticket that the
- * caller received, and any later steps are rolled back (H3).
+ * caller received, and any later steps are rolled back (rule H3 in docs/design/libraries/hold.md).
  *
  * <p>For example, a caller creates an order and receives ticket 1. It then adds a line, but the response with ticket 2
  * is lost. The caller repeats the call with ticket 1, so the hold undoes the second step before the handler runs again,
@@ -31,7 +31,10 @@ public final class Hold {
     /** The interval between invocations of {@link #check}, in milliseconds. */
     private static final long CHECK_INTERVAL = 1000;
 
-    /** A completed call. {@code call} retains its callbacks and the holds that it began in other services. */
+    /**
+     * A completed call. {@code call} stores the callbacks that the handler registered and the holds that it began in
+     * other services.
+     */
     private record Step(Ticket ticket, HeldCall call) {}
 
     /** The registry of this service's holds. */
@@ -62,7 +65,7 @@ public final class Hold {
         deadline = Timers.now() + terms.timeout();
     }
 
-    /** Returns the milliseconds left, at least 1, until the timeout set by the hold's first call. */
+    /** Returns the milliseconds until the hold expires, and never less than 1. The first call sets the deadline. */
     public long timeLeft() {
         return Math.max(1, deadline - Timers.now());
     }
@@ -145,8 +148,8 @@ public final class Hold {
 
         Ticket ticket = null;
         synchronized (this) {
-            // Another thread may have dropped the hold but not yet marked this request as failed. If the request
-            // succeeded without a ticket, the run would commit without its work.
+            // Guard against a race with drop(), which ends the hold before it marks the active request as failed. If
+            // the request succeeded in between, it would return no ticket and the run would commit without its work.
             if (ended) {
                 call.run.checkTimeoutOf(deadline);
                 throw call.run.fail(lost());
@@ -213,9 +216,10 @@ public final class Hold {
      * Rolls back the hold at its caller's request, and returns the response header.
      *
      * <p>The run may continue, and may base a write on something that this hold read. The isolation level no longer
-     * protects that write from a lost update, because the reading transaction has ended. The header therefore lists the
-     * databases that this hold and its downstream holds read at a level that normally prevents lost updates. A later
-     * write to one of them fails the run. If the list may be incomplete, the header reports a lost hold instead.
+     * protects that write from a lost update, because the reading transaction has ended. The header therefore lists
+     * every database that was read at a level that normally prevents lost updates, whether by this hold or by the holds
+     * that it began in other services. A later write to a listed database fails the run. If the list may be incomplete,
+     * the header reports a lost hold instead.
      */
     public ResponseHeader dropAndReportReads() {
         // If a call is still running, it is aborted without reporting its reads, so the list would be incomplete.
@@ -241,7 +245,7 @@ public final class Hold {
                 : lost().header(reads);
     }
 
-    /** Ends the hold and its own branches, and returns its steps. */
+    /** Ends the hold, rolls back its branches in this service, and returns the discarded steps. */
     private List<Step> rollBack() {
         HeldCall running;
         List<HeldBranch> held;
@@ -303,8 +307,9 @@ public final class Hold {
     }
 
     /**
-     * Drops the hold if it has expired or lost a connection. When a caller loses track of a hold, an agent kills the
-     * hold's database session. Only this periodic check notices the dead connection and frees its slot in the pool.
+     * Drops the hold if it has expired or lost a connection. If a run finishes without ending the hold, for example
+     * because the ticket never reached the caller, the database's agent kills the hold's session. Only this periodic
+     * check notices the dead connection and frees its slot in the pool.
      */
     private void check() {
         List<HeldBranch> idle;

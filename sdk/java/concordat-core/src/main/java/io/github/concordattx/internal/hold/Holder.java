@@ -20,7 +20,7 @@ import javax.sql.DataSource;
  * Tracks one service's holds in this process, and limits the threads and connections that they occupy (H7).
  *
  * <p>A hold keeps a run's database transaction open between calls, along with its connection and row locks. Without
- * limits, holds could exhaust the connection pool, or requests waiting for their locks could occupy every server
+ * limits, holds could exhaust the connection pool, or requests waiting for those row locks could occupy every server
  * thread. When no thread is free, the service answers "busy" and the sender tries again.
  */
 public final class Holder {
@@ -29,7 +29,7 @@ public final class Holder {
 
     /** Distinguishes this holder from other replicas of the service, and from other services with the same name. */
     public final String id = Names.random(16);
-    /** Null if the service has no name. */
+    /** The service's name, or null if it has none. */
     public final String name;
 
     private final Integer maxHolds;
@@ -91,7 +91,7 @@ public final class Holder {
         return open.size() + requestsWithoutHold + 1 < threads;
     }
 
-    /** Returns a new hold, or null if the sender must try again. */
+    /** Returns a new hold, or null if the service is stopping or has no free thread. */
     public synchronized Hold tryOpen(Terms terms) {
         if (stopping || !hasFreeThread()) {
             return null;
@@ -107,7 +107,7 @@ public final class Holder {
         notifyAll();
     }
 
-    /** Admits a transactional request that has no hold here. Returns false if the sender must try again. */
+    /** Admits a transactional request that has no hold here. Returns false if no thread is free. */
     public synchronized boolean tryEnterWithoutHold() {
         // While there are no holds, no thread needs to be reserved.
         boolean admitted = open.isEmpty() || hasFreeThread();

@@ -17,7 +17,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 
 /**
- * A hold in another service, as seen by the request whose call began it.
+ * The calling side of a hold: the current request has called another service, which began the hold.
  *
  * <p>The service keeps its branch open, and has returned a {@link Ticket} that identifies the hold. This request must
  * eventually send the ticket back, asking the service either to prepare the work or to <em>drop</em> it, that is, roll
@@ -35,8 +35,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     /** Asks the service to prepare the hold and collects its receipts. Errors are recorded as failures of the run. */
     void prepare(Sender sender) {
         try {
-            // Send the latest ticket of every service, because the receiving service must in turn prepare the holds
-            // that it began.
+            // Send the latest ticket of every service. If service A called service B, then A must in turn prepare B's
+            // hold, and needs B's ticket to do so.
             Exchange.Answer<?> answer =
                     send(sender, sender.tickets.latest().values(), SignedHeader.End.PREPARE, sender.run.timeLeft() + 1);
             takeReceipts(sender, answer);
@@ -78,7 +78,10 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
-    /** Rolls back holds on a best-effort basis. An unreachable hold is ended by the agents or by its timeout. */
+    /**
+     * Rolls back holds on a best-effort basis. If a service is unreachable, its hold lasts until it times out or an
+     * agent kills its database sessions.
+     */
     @SuppressWarnings("FutureReturnValueIgnored")
     public static void dropAll(Sender sender, List<RemoteHold> holds) {
         if (holds.isEmpty()) {
@@ -95,7 +98,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
     }
 
     /**
-     * Rolls back the hold in a run that will continue.
+     * Rolls back the hold without ending the run, and records which databases the hold read.
      *
      * <p>The application may still act on what the hold read. For example, if the hold read a balance and the
      * application writes the new balance in another database transaction, that write could overwrite a concurrent
@@ -109,7 +112,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
-    /** Asks the holder to roll back, and returns whether it confirmed the rollback. */
+    /** Asks the service to roll back, and returns whether it confirmed the rollback. */
     private boolean drop(Sender sender, long timeout) {
         try {
             Exchange.Answer<?> answer = send(sender, List.of(ticket), SignedHeader.End.DROP, timeout);

@@ -37,7 +37,7 @@ public final class Sender {
     }
 
     /**
-     * Creates the signed transaction header for one request. Its timeout is the run's remaining time.
+     * Creates the signed transaction header for an outgoing call. The header's timeout is the run's remaining time.
      *
      * @param sent the tickets to include, or null if the request does not ask for a hold
      * @param end whether the service should prepare or roll back its hold, or null for an application call
@@ -79,10 +79,11 @@ public final class Sender {
     }
 
     /**
-     * Like {@link #dropHolds}, for a run that continues. The application could base a write on what a hold read, and
-     * that write would no longer be protected from lost updates. Each service must therefore report the databases in
-     * which this could happen, so that the library can reject later writes to them. If a service sends no report, the
-     * run fails.
+     * Rolls back the holds that the request has begun, and waits for each service to report where it read. Use this
+     * instead of {@link #dropHolds} if the run may still commit. Suppose that a hold read a balance, and the
+     * application later writes the new balance. The write runs in a new database transaction, so it could overwrite a
+     * concurrent update. The library therefore rejects later writes to the reported databases. If a service sends no
+     * report, the run fails.
      */
     public void dropHoldsAndLearnReads() {
         tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));

@@ -24,8 +24,8 @@ import java.util.concurrent.TimeUnit;
  * request sends the latest ticket of every service with each call, and passes new tickets back in its own response.
  *
  * <p>For example, the caller calls Orders, which calls Stock. Orders responds with the tickets of both services. If the
- * caller then calls Stock directly, Stock's ticket leads to the branch that is already open. Orders began that hold,
- * and remains responsible for asking Stock to prepare or roll back.
+ * caller then calls Stock directly, Stock's ticket leads to the branch that is already open. Orders made the call that
+ * began Stock's hold, so it remains responsible for asking Stock to prepare or roll back.
  */
 public final class Tickets {
     /** Whether the request uses holds and, if not, why. */
@@ -49,9 +49,9 @@ public final class Tickets {
     }
 
     /**
-     * Starts with the tickets that arrived with a service's request. The service's own ticket is replaced with "busy".
-     * Otherwise, if a downstream service called this one back, that call would deadlock waiting for the hold that this
-     * request has locked.
+     * Starts with the tickets that arrived with a service's request. The service's own ticket is replaced with "busy"
+     * to prevent a deadlock. If Orders calls Stock and Stock calls back into Orders, the inner request must not wait
+     * for the hold, because the outer request has locked it and is waiting for Stock.
      */
     public Tickets(List<Ticket> received, String service) {
         holding = Holding.ON;
@@ -66,8 +66,8 @@ public final class Tickets {
     }
 
     /**
-     * Returns whether the run already had holds when this request arrived. If so, the request may see their uncommitted
-     * writes, and must not use shared caches.
+     * Returns whether the run already had holds when this request arrived. If so, the request may read uncommitted
+     * writes from earlier calls. It must then bypass shared caches, which could expose that data to other transactions.
      */
     public boolean followsHeldCalls() {
         return followsHeldCalls;

@@ -19,17 +19,18 @@ import java.util.concurrent.ConcurrentHashMap;
  */
 public final class Handle {
     public final Pool pool;
-    /** The session's open statements. Like a pool, the handle closes them when the connection is closed. */
+    /** The session's open statements, which the handle closes when the application closes the connection. */
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
     /**
-     * Whether the application changed the schema or another setting, which ties the handle to its physical connection.
+     * Whether the application changed the schema or another setting. Settings are stored in the physical connection, so
+     * the handle must then keep using the same one.
      */
     volatile boolean hasSettings;
     /** Whether a transaction that began outside a run is still open. */
     boolean inOwnTransaction;
 
-    // The isolation, auto-commit and read-only flags that the application set apply both inside and outside runs.
+    // The flags set by the application. They apply both inside and outside runs.
     Isolation isolation = Isolation.DEFAULT;
     private Boolean autoCommit;
     private Boolean readOnly;
@@ -59,8 +60,8 @@ public final class Handle {
     }
 
     /**
-     * Hands this handle's connection to a branch, so that the request needs only one. Returns null if the handle has no
-     * connection.
+     * Lends this handle's connection to a branch, so that the request does not need a second connection. Returns null
+     * if the handle has no connection.
      */
     synchronized Connection lend() {
         Connection lent = own;
@@ -77,7 +78,7 @@ public final class Handle {
         return wanted;
     }
 
-    /** Returns the connection for work outside a run. It takes one from the pool if necessary. */
+    /** Returns the connection for work outside a run, acquiring one from the pool if necessary. */
     public Connection own() throws SQLException {
         if (own == null) {
             Connection fresh = pool.acquire();

@@ -19,16 +19,20 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
 
 /**
- * Shares one {@link Branch} among all the connections that a request opens on a pool. Each connection gets a
- * {@link Session}. {@link Overlap} schedules their local transactions, and {@link Settings} keeps their session
- * settings apart. This state is guarded by the branch's lock.
+ * Shares one {@link Branch} among all the connections that a request opens on a pool. Each of these JDBC connections is
+ * represented by a {@link Handle}, and uses the branch through its own {@link Session}. {@link Overlap} schedules the
+ * sessions' local transactions, and {@link Settings} keeps one session's settings from affecting another. This state is
+ * guarded by the branch's lock.
  *
  * <p>The branch normally takes its physical connection from the pool. If the application already opened one before the
  * run, as with JPA's open-in-view pattern, the branch borrows that connection instead. The session that supplied it is
  * called the <em>lender</em>.
  */
 public final class LocalBranch {
-    /** The database transaction. Its {@code own} and {@code ownRun} execute library SQL, and fail the run on error. */
+    /**
+     * The database transaction. Its {@code own} and {@code ownRun} methods execute the library's own SQL, and fail the
+     * run on error.
+     */
     public final Branch branch;
     /** Isolates successive calls from each other if a service holds this branch open across them. */
     final CallBoundary calls;
@@ -112,7 +116,10 @@ public final class LocalBranch {
         return ++savepoints;
     }
 
-    /** Starts tracking the service calls, payloads and callbacks that a local rollback should cover. */
+    /**
+     * Starts tracking the service calls, payloads and callbacks that the application adds during a local transaction or
+     * savepoint. The database cannot undo them, so the request must be told of a rollback.
+     */
     Scope beginScope() {
         return scopes.get();
     }
@@ -127,7 +134,7 @@ public final class LocalBranch {
         return settings.wereTouched();
     }
 
-    /** Forgets the open transactions of a call that is rolled back as a whole. */
+    /** Forgets a call's open local transactions when the entire call is being rolled back. */
     public void abandonTransactions() {
         overlap.abandon();
     }
@@ -198,9 +205,10 @@ public final class LocalBranch {
         /**
          * Returns the session that keeps the physical connection, or null. The lender always has priority.
          *
-         * <p>Without a lender, a caller's session keeps the connection if only that session changed settings. Suppose
-         * that the session selected a tenant and stays open after the run, as with open-in-view. Its later statements
-         * still need that tenant, and the application will reset the tenant on the same connection.
+         * <p>Without a lender, a session in the caller keeps the connection if it is the only one that changed
+         * settings. For example, a session selects a tenant and stays open after the run, as with open-in-view. It
+         * needs the same physical connection, both to run further statements as that tenant and to reset the tenant
+         * afterwards.
          */
         private Session nextOwner(boolean finished) {
             boolean mayOutliveRun = finished && run.role != RunState.Role.SERVICE;
@@ -212,17 +220,17 @@ public final class LocalBranch {
          */
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
-            // In a hold, any change to a setting makes the connection unsafe to reuse. The values that the library
-            // restores between calls last only until the branch is prepared, and the application's reset may have been
-            // in a call that was rolled back.
+            // In a hold, any change to a setting makes the connection unsafe to reuse. The library restores the
+            // original values between calls, but that lasts only until the branch is prepared. Even if the application
+            // reset the setting itself, it may have done so in a call that was rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(nextOwner(true));
             }
 
-            // The rollback may have undone the application's reset of a setting. That is harmless if it also undid the
-            // original change. PostgreSQL does roll back settings, but cannot undo a change that a lender made before
-            // the branch began.
+            // If the application changed a setting and later reset it, the rollback may have undone the reset. That is
+            // harmless only if the rollback undid the change too. PostgreSQL does roll back settings, but cannot undo a
+            // change that a lender made before the branch began.
             boolean rolledBackToPoolState = branch.dialect().rollsBackSettings() && lender == null;
             return rolledBackToPoolState || !changed;
         }

@@ -16,8 +16,9 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 
 /**
- * Decides which local transaction may use a branch. Two transactions on one connection do not lock each other out, and
- * the rollback of one would undo the other. Therefore only one, the <em>current</em> transaction, has savepoints.
+ * Decides which local transaction may use a branch. A request's local transactions run as savepoints on the branch's
+ * single connection. They cannot block each other with locks, and rolling back one would also undo any later work of
+ * the others. Therefore only one at a time, the <em>current</em> transaction, has savepoints.
  *
  * <p>For example, a request has two connections, with the open transactions A and B:
  *
@@ -42,11 +43,14 @@ final class Overlap {
      */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
-    /** Guards the state that savepoints cannot separate, such as the snapshot and session locks. */
+    /** Detects interference through state that all local transactions share, such as the snapshot and session locks. */
     final SharedState sharedState;
 
     private final LocalBranch local;
-    /** The underlying branch. Its {@code own} and {@code ownRun} methods run library SQL, and fail the run on error. */
+    /**
+     * The underlying branch. Its {@code own} and {@code ownRun} methods execute the library's own SQL, and mark the run
+     * as failed if that SQL fails.
+     */
     private final Branch branch;
 
     private final Condition currentEnded;
@@ -59,11 +63,11 @@ final class Overlap {
     /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
     /**
-     * The writer that has already kept a statement waiting for the full timeout, or null. Later reads run beside this
-     * writer immediately, instead of each waiting again.
+     * The transaction whose uncommitted writes have already kept a statement waiting for the full timeout, or null.
+     * Later reads run beside this writer immediately, instead of each waiting again.
      */
     private SavepointTransaction overdueWriter;
-    /** In test mode, the part of the test's own transaction that is inside the run, or null. */
+    /** The local transaction that a test already had open when the run began, or null. Used only in test mode. */
     private SavepointTransaction testTransaction;
 
     Overlap(LocalBranch local, Condition currentEnded) {
@@ -74,7 +78,7 @@ final class Overlap {
         sharedState = new SharedState(branch);
     }
 
-    /** Takes over from the previous call of a hold. */
+    /** Inherits the state of the previous call in the same hold. */
     void continueAfter(Overlap earlierCall, boolean itMayHaveWritten) {
         sharedState.continueAfter(earlierCall.sharedState);
         writers = earlierCall.writers;
@@ -82,8 +86,8 @@ final class Overlap {
     }
 
     /**
-     * Stops later queries from reusing the last query's savepoint (see {@link SharedReads}), because a JDBC setter may
-     * execute a SET inside it.
+     * Called before a JDBC setter, which may execute a SET inside the last query's savepoint. Later queries must not
+     * reuse that savepoint (see {@link SharedReads}), because rolling back a failed query would undo the SET.
      */
     void beforeSetter() {
         sharedReads.withdraw();
@@ -103,8 +107,8 @@ final class Overlap {
     }
 
     /**
-     * Registers the test's own transaction. The test never commits it, so its work in the run is treated as committed
-     * when the function returns.
+     * Registers the transaction that a test opened before the run. The test never commits it, so the work that it does
+     * during the run is treated as committed when the transaction function returns.
      */
     void setTestTransaction(SavepointTransaction transaction) {
         testTransaction = transaction;
@@ -180,8 +184,8 @@ final class Overlap {
     }
 
     /**
-     * Runs a statement that has passed all checks, or fetches its rows. A failed statement counts as a possible write,
-     * because it may have taken locks before it failed.
+     * Runs a statement that has passed all checks, or fetches its rows. A statement that fails is recorded as a
+     * possible write, because it may already have taken locks.
      */
     <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         try {
@@ -265,8 +269,8 @@ final class Overlap {
     }
 
     /**
-     * Runs a read inside a writer's savepoint. If the statement wrote anything, for example through a function, the
-     * writer's rollback would undo that too. The database must therefore confirm that the statement only read.
+     * Runs a read inside a writer's savepoint. Even a SELECT can write, for example through a stored function, and such
+     * a write would be lost if the writer rolled back. The database must therefore confirm that nothing was written.
      */
     private <T> T readBeside(
             Session session,
@@ -324,8 +328,8 @@ final class Overlap {
     }
 
     /**
-     * Tracks the savepoints that the application sets in SQL, so that they can be recreated when the transaction
-     * becomes current again.
+     * Tracks the savepoints that the application sets in SQL, because they are released when another transaction
+     * becomes current, and must be recreated when this one resumes.
      */
     private void trackSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         if (command.verb().equals("savepoint")) {
@@ -401,7 +405,10 @@ final class Overlap {
         }
     }
 
-    /** Called when a writer rolls back. If a read ran beside that writer, the request can no longer succeed. */
+    /**
+     * Called when a writer rolls back. Any read that ran beside it may have seen the writes that are now undone, so the
+     * request must not succeed.
+     */
     private void checkDirtyRead(SavepointTransaction writer) {
         if (writer.wasReadBeside) {
             branch.run.forbidSuccess(describe("one was rolled back after another may have read its writes"));
@@ -417,7 +424,8 @@ final class Overlap {
     }
 
     /**
-     * Ends the transactions that are still open at the prepare, and fails the run if that would lose work.
+     * Ends the transactions that are still open when the branch is about to be prepared, and fails the run if that
+     * would lose work.
      *
      * @param early whether the handler is still running, and so might yet write or commit
      */

@@ -18,7 +18,9 @@ import java.util.List;
  * Overlap} decides which transaction is current.
  *
  * <p>For example, transaction A reads, and then B, on another of the request's JDBC connections, updates a row. If A
- * kept its savepoint, A's rollback would undo B's update. A has nothing to undo yet, so it is suspended first.
+ * kept its savepoint, A's rollback would undo B's update. A has nothing to undo yet, so it is suspended before B's
+ * update runs. Once B has written, B needs its savepoint and cannot be suspended. If A then reads again, its query runs
+ * <em>beside</em> B: B stays current, and the query gets a temporary savepoint.
  */
 final class SavepointTransaction {
     public enum Kind {
@@ -65,7 +67,10 @@ final class SavepointTransaction {
     /** Whether another transaction may have read this transaction's uncommitted writes. */
     boolean wasReadBeside;
 
-    /** Whether a statement changed a setting whose name or scope is computed, so that it cannot be restored. */
+    /**
+     * Whether a statement changed a setting that the library cannot restore, because the SQL computes the setting's
+     * name or scope at run time.
+     */
     boolean hasUnknownSetting;
     /** The number of successful statements that may have changed rows and have not been rolled back. */
     int keptWrites;
@@ -84,7 +89,10 @@ final class SavepointTransaction {
 
     /** Whether the SQL of any statement looked as if it writes or takes locks. */
     private boolean sentWrite;
-    /** Whether a statement looked like a write, a statement failed, or {@code writeProbe} detected a write. */
+    /**
+     * Whether the transaction is assumed to have written. This is set when a statement looks like a write, when a
+     * statement fails (it may have taken locks), or when {@code writeProbe} detects a write.
+     */
     private boolean written;
     /** Whether a query may have taken locks, as SELECT FOR UPDATE does. */
     private boolean hasLockingRead;
@@ -92,13 +100,20 @@ final class SavepointTransaction {
     private boolean changedRows;
     /** Whether a statement changed a session setting that a rollback would have to revert. */
     private boolean changedSession;
-    /** Whether SET LOCAL ran after an application savepoint. {@link #resume} cannot replay them in that order. */
+    /**
+     * Whether SET LOCAL ran after an application savepoint. If so, the transaction cannot be suspended: {@link #resume}
+     * reapplies all settings before it recreates the application's savepoints, so a rollback to that savepoint would no
+     * longer undo the SET LOCAL.
+     */
     private boolean changedSettingsAfterMark;
     /** Whether a statement failed in PostgreSQL, which then rejects further statements until a rollback. */
     private boolean mayBeAborted;
-    /** Whether the database itself enforces that this transaction is read-only. */
+    /** Whether the database itself rejects writes in this transaction. */
     private boolean writesAreForbidden;
-    /** Asks the database whether this transaction has written. Null if the answer will not be needed. */
+    /**
+     * Asks the database whether this transaction has written. This detects writes that the SQL text does not reveal,
+     * such as those made by a function. Null if the answer will not be needed.
+     */
     private Work<Boolean, SQLException> writeProbe;
 
     /** Reapplies the SET LOCAL values that were in effect when the transaction was suspended. */
@@ -122,7 +137,7 @@ final class SavepointTransaction {
      * Sets the transaction's savepoints, before its first statement or after a suspension.
      *
      * @param next the statement that is about to run
-     * @param othersHaveRead whether another open transaction has read, so that a write would make its data stale
+     * @param othersHaveRead whether another open transaction has read data, which a write could make stale
      */
     void resume(SqlText next, boolean othersHaveRead) throws SQLException {
         Dialect dialect = branch.dialect();
@@ -134,8 +149,9 @@ final class SavepointTransaction {
             readOnly = dialect.isReadOnlyByDefault();
         }
 
-        // Watching for writes can cost a query. Unless read-only mode must be enforced, skip it if the statement is
-        // visibly a write, or is an auto-commit statement that cannot affect another open transaction.
+        // Setting up the write probe can cost a query, so avoid it where possible. A read-only transaction always gets
+        // a probe, to detect violations. Other transactions need none if the SQL text already shows a write. An
+        // auto-commit statement also needs none if no other open transaction has read data.
         boolean mayNeedProbe = kind != Kind.STATEMENT || othersHaveRead;
         writeProbe = readOnly || (mayNeedProbe && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
 
@@ -170,8 +186,8 @@ final class SavepointTransaction {
     /** Reverts this transaction's SET LOCAL values, so that they do not affect another transaction. */
     void suspendSettings() throws SQLException {
         if (kind == Kind.STATEMENT) {
-            // An auto-commit statement never resumes, so its values need not be saved. The database must still check
-            // whether the statement changed a setting.
+            // An auto-commit statement never resumes, so there is no need to fetch its values. Just have the database
+            // revert any settings that the statement changed.
             branch.dialect().hideLocalSettings();
         } else {
             suspendedSettings = branch.dialect().suspendLocalSettings();
@@ -212,7 +228,7 @@ final class SavepointTransaction {
         return readOnly && !writesAreForbidden && branch.own(writeProbe);
     }
 
-    /** Returns whether this would be the transaction's first statement that looks like a write. */
+    /** Returns whether {@code text} would be the transaction's first statement that looks like a write. */
     boolean isFirstWrite(SqlText text) {
         return !sentWrite && text.has(SqlText.Trait.WRITE);
     }
@@ -292,7 +308,8 @@ final class SavepointTransaction {
             branch.dialect().releaseSavepoint(start);
         }
 
-        // The rollback has also undone the earlier reads in this savepoint. Verify that none of them wrote.
+        // The rollback has also undone the earlier reads in this savepoint. Fail the run if one of them had a hidden
+        // write, for example through a view, because that write is now lost.
         if (sharesSavepoint) {
             sharedReads.checkRollback();
         }

@@ -54,17 +54,17 @@ public final class Session {
     public final Connection connection;
 
     private final LocalBranch local;
-    /** The library's own SQL goes through this branch's {@code ownRun}, which fails the run on error. */
+    /** The shared branch. The library sends its own SQL through {@code ownRun}, which fails the run on error. */
     private final Branch branch;
-    /** Schedules the local transactions of all sessions on that one connection. */
+    /** Decides which session's local transaction is <em>current</em>, that is, using the physical connection. */
     private final Overlap overlap;
     /**
-     * Used only to look up database behavior. To send SQL, go through the branch instead, because the connection may
-     * already have been released.
+     * Describes how this type of database behaves. Do not send SQL through this field, because its connection may
+     * already have been released; use {@code branch.dialect()} instead.
      */
     private final Dialect dialect;
 
-    /** The changes to revert when this session closes. */
+    /** The schema and catalog changes to revert when this session closes. */
     private final Map<Namespace, Switch> switches = new HashMap<>();
     /** The open local transaction, or null in auto-commit mode. */
     private volatile SavepointTransaction transaction;
@@ -123,7 +123,7 @@ public final class Session {
         return !branch.hasBegun() && KnownPools.pipelinesStatements(connection);
     }
 
-    /** Tracks a statement, so that it is closed with its connection or at the end of a held call. */
+    /** Tracks a statement, so that it is closed with its connection or, in a hold, at the end of the call. */
     public void opened(Statement statement) {
         handle.statements.add(statement);
         local.statements.add(statement);
@@ -201,7 +201,9 @@ public final class Session {
         }
     }
 
-    /** Moves a result set's cursor. This may fetch rows while another local transaction is using the connection. */
+    /**
+     * Moves a result set's cursor. The driver may fetch rows while another local transaction is using the connection.
+     */
     public <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             try {
@@ -229,8 +231,8 @@ public final class Session {
     }
 
     /**
-     * Begins the next transaction eagerly, so that its rollback also covers service calls made before its first
-     * statement.
+     * Begins the next local transaction without waiting for its first statement. If the application calls a service and
+     * then rolls back, the library can thus tell that the call was part of the rolled-back transaction.
      */
     private void beginNext() {
         transaction = handle.autoCommit() ? null : overlap.begin(Kind.IMPLICIT);
@@ -249,8 +251,8 @@ public final class Session {
     }
 
     /**
-     * Mimics PostgreSQL, which silently turns the commit of an aborted transaction into a rollback. If that discards
-     * writes, the rest of the run must not commit without them.
+     * Rolls back to mimic PostgreSQL, which silently turns the commit of an aborted transaction into a rollback. If
+     * that discards writes, the rest of the run must not commit without them.
      */
     private void rollbackInsteadOfCommit() {
         if (transaction.keptWrites > 0) {
@@ -357,14 +359,14 @@ public final class Session {
 
     /** Sets the isolation level, which takes effect with the next statement. */
     public void setIsolation(Isolation level) {
-        // Frameworks read the level, change it, and later set it back. Do not mistake that last step for a request for
-        // a specific level.
+        // Frameworks read the level, change it, and later set it back. Treat that last step as a return to the default,
+        // rather than as an explicit choice of level.
         handle.isolation = level == reportedIsolation ? Isolation.DEFAULT : level;
     }
 
     /**
-     * Returns the schema. In PostgreSQL, the driver runs a query, which must see the settings made in this session's
-     * local transaction.
+     * Returns the schema. The PostgreSQL driver finds it with a query. Once the branch has begun, that query is
+     * executed like an application statement, so that it sees the settings of this session's local transaction.
      */
     public String getSchema() throws SQLException {
         return !dialect.queriesSchema() || !branch.hasBegun()
@@ -381,9 +383,9 @@ public final class Session {
     }
 
     /**
-     * Switches the schema or catalog. This is executed like a statement, so the branch begins first. Otherwise, the
-     * application might switch before the branch begins and switch back inside it. A rollback would then undo only the
-     * second switch, and the pool's next user would get the wrong schema.
+     * Switches the schema or catalog. The switch is executed like a statement, which ensures that the branch has begun.
+     * Otherwise, the application might switch before the branch begins and switch back inside it. A rollback would then
+     * undo only the second switch, and the pool's next user would get the wrong schema.
      */
     private void switchTo(Namespace namespace, String name) throws SQLException {
         if (run.failure() != null || run.hasEnded()) {

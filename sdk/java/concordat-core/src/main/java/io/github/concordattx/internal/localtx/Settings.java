@@ -13,13 +13,13 @@ import java.util.stream.Stream;
  * Session}, and all of them share the branch's one physical connection. The application believes that they are
  * separate, so a schema or role set on one must not affect another.
  *
- * <p>For example, if session A changes search_path, session B remembers the previous value. B's next statement is
- * allowed only if that value has been restored, and otherwise fails the run.
+ * <p>For example, if session A changes search_path, this class records the previous value as the one that session B
+ * expects. B's next statement is allowed only if that value has been restored, and otherwise fails the run.
  */
 final class Settings {
     /**
-     * One session's view of the settings, by name. Null means that the value could not be read, in which case the
-     * setting never counts as restored.
+     * One session's view of the settings, keyed by setting name. A null value means that the setting could not be read,
+     * so it can never be verified as restored.
      *
      * @param changed the original values of the settings that this session changed
      * @param expected the values that this session expects for settings that other sessions changed
@@ -53,13 +53,15 @@ final class Settings {
 
     void close(Session session) {
         View view = open.remove(session);
-        // Do not assume that the session reset its settings. If the run had already failed, the reset was rejected.
+        // Applications normally undo their changes before closing a connection. The changes may still be in effect,
+        // however, because the library executes no more application statements once the run has failed.
         touched |= view != null && !view.changed.isEmpty();
     }
 
     /** Checks that a statement will see the settings that its session expects, and records any that it will change. */
     void beforeStatement(Session session, SqlText text) {
-        // A statement that only changes settings is exempt, because it may be selecting this session's own tenant.
+        // Skip the check if the statement only changes settings. It may be about to replace another session's value,
+        // such as a tenant id, with the value that this session needs.
         if (!text.onlyChangesSettings()) {
             verify(session);
         }
@@ -87,7 +89,9 @@ final class Settings {
         }
     }
 
-    /** Fails the run unless the connection's settings are those that the session expects. Ignores closed sessions. */
+    /**
+     * Fails the run unless the connection's settings have the values that the session expects. Ignores closed sessions.
+     */
     void verify(Session session) {
         View view = open.get(session);
         if (view == null) {
@@ -108,7 +112,10 @@ final class Settings {
         return branch.own(() -> branch.dialect().setting(name));
     }
 
-    /** Records that a requested change was skipped, so the settings may not be what the application intended. */
+    /**
+     * Marks the connection as unsafe to reuse. Called when the library ignores setSchema or setCatalog because the run
+     * has failed or ended, since the application may have been trying to restore the original value.
+     */
     void touch() {
         touched = true;
     }

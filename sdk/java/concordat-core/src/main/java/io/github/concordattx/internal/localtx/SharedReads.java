@@ -9,9 +9,9 @@ import java.sql.SQLException;
  * statement normally gets its own savepoint, at the cost of a round trip. Sharing avoids that cost for <em>plain
  * reads</em>, which are queries whose text shows no side effects.
  *
- * <p>If one read fails, rolling back to the savepoint also undoes the others. That is harmless unless one of them had a
- * hidden write, for example through a view. The database can cheaply detect writes only for the branch as a whole, so
- * sharing stops once the branch has written.
+ * <p>If one read fails, rolling back to the savepoint also undoes the others. That is harmless unless one of them made
+ * a hidden write, for example through a view, in which case the run must fail. The database can cheaply report whether
+ * the branch has written, but not which statement wrote, so sharing stops after the branch's first write.
  *
  * <p>The library defers each RELEASE SAVEPOINT until the next statement. A successful read <em>offers</em> its
  * savepoint, and the next read <em>takes</em> it by cancelling that release.
@@ -26,7 +26,10 @@ final class SharedReads {
 
     private final Branch branch;
     private State state = State.HAS_NOT_WRITTEN;
-    /** The previous statement's savepoint if it was a successful plain read in this call, and otherwise null. */
+    /**
+     * The previous statement's savepoint if that statement was a successful plain read in this call, and otherwise
+     * null.
+     */
     private String savepoint;
 
     SharedReads(Branch branch) {
@@ -34,8 +37,8 @@ final class SharedReads {
     }
 
     /**
-     * Carries the state over from a hold's previous call. A hidden write in that call, even one that was rolled back,
-     * must not be attributed to this call's reads.
+     * Carries the state over from a hold's previous call. Otherwise {@link #checkRollback} could detect a write by that
+     * call, even one that was rolled back, and blame it on this call's reads.
      */
     void continueAfter(SharedReads earlierCall, boolean itMayHaveWritten) {
         state = earlierCall.state;
@@ -48,8 +51,8 @@ final class SharedReads {
      * Called before each application statement, to record whether it may write.
      *
      * <p>A plain read inside a local transaction counts as a possible write, because users are advised to wrap any
-     * query that has side effects in a local transaction. If it did not count, {@link #checkRollback} could later
-     * detect its write and wrongly conclude that rolling back a shared savepoint had undone it.
+     * query that has side effects in a local transaction. Otherwise, {@link #checkRollback} could later detect that
+     * query's write and wrongly conclude that rolling back a shared savepoint had undone it.
      */
     void beforeStatement(SqlText text, boolean inLocalTransaction) {
         if (text.has(SqlText.Trait.WRITE)) {

@@ -5,19 +5,19 @@ import io.github.concordattx.internal.branch.SqlText;
 
 /**
  * Guards the database session state that savepoints cannot isolate: the snapshot, session-level advisory locks, and
- * settings with computed names.
+ * settings that the library cannot revert because their names are computed at run time.
  *
  * <p>The application expects its local transactions to be independent, but inside a run they are savepoints on one
  * connection. If two of its JDBC connections take the same advisory lock, for example, both get it at once. This class
- * records the first user of each kind of state, and fails the run if sharing it could change the result for another
- * user. All methods require the branch's lock.
+ * records which transaction or connection first used each kind of state, and fails the run if that state could affect
+ * the results of another. All methods require the branch's lock.
  */
 final class SharedState {
     private final Branch branch;
 
     /** The transaction that may have established the branch's snapshot, or null. */
     private SavepointTransaction snapshotOwner;
-    /** The open session that has taken a session lock, or null. */
+    /** The application's open JDBC connection that has taken a session-level lock, or null. */
     private Session lockOwner;
     /** The transaction that executed a SET LOCAL that cannot be reverted, or null. */
     private SavepointTransaction settingOwner;
@@ -54,8 +54,8 @@ final class SharedState {
     }
 
     /**
-     * Allows only one connection to take session locks. The locks are reentrant, so two connections that share a
-     * database session would not block each other.
+     * Allows only one of the application's JDBC connections to take session locks. The locks are reentrant, so two
+     * connections that share a database session would not block each other.
      */
     void takesSessionLock(Session session) {
         if (lockOwner != null && !lockOwner.equals(session)) {

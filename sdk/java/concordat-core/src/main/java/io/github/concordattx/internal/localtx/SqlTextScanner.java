@@ -59,7 +59,7 @@ public final class SqlTextScanner {
         return new SqlTextScanner(syntax).examine(sql, parameters);
     }
 
-    /** Returns whether the SQL calls set_config with session scope. SQL that never mentions it is not scanned. */
+    /** Returns whether the SQL calls set_config with session scope. */
     public static boolean callsSetConfigForSession(String sql) {
         boolean isSuspicious = sql.contains("set_config") || sql.contains("SET_CONFIG");
         return isSuspicious && scan(sql, Syntax.POSTGRES, Map.of()).has(Trait.SESSION);
@@ -73,8 +73,9 @@ public final class SqlTextScanner {
             examineCommand();
         }
 
-        // If one string changes a setting both locally and for the session, the value to restore exists only between
-        // its statements, where the library cannot read it.
+        // To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value. If one
+        // string runs SET and then SET LOCAL on the same setting, that value is visible only between the two
+        // statements, where the library cannot read it. Report the setting as unknown.
         if (!Collections.disjoint(localSettings, sessionSettings)) {
             localSettings.add(SqlText.UNKNOWN);
         }
@@ -281,7 +282,8 @@ public final class SqlTextScanner {
     }
 
     /**
-     * Returns a setting's dotted name, and translates special syntax such as SET TIME ZONE to the setting it changes.
+     * Returns the full name of the setting that a statement changes, such as {@code app.tenant}. Special syntax is
+     * translated, so SET TIME ZONE yields {@code timezone}.
      */
     private String settingName(int start) {
         StringBuilder name = new StringBuilder(token(start).name());

@@ -27,7 +27,7 @@ final class SqlTokens {
     public record Token(Kind kind, String text) {
         static final Token NONE = new Token(Kind.SYMBOL, "");
 
-        /** Returns a keyword or symbol, or "" for anything in quotes. */
+        /** Returns the text of an unquoted word or a symbol, or "" for any other token. */
         String syntax() {
             return kind == Kind.WORD || kind == Kind.SYMBOL ? text : "";
         }

@@ -33,8 +33,8 @@ import java.util.regex.Pattern;
  *
  * <p>A request joins if its transaction header has a valid signature and its route accepts transactions. If the run
  * uses holds, the header may also carry a <em>ticket</em>, which identifies this service's hold and the replica that
- * owns it. That replica resumes the hold. Any other replica rejects the request, so that the sender tries again. This
- * class also answers the final request with which a caller prepares or rolls back a hold.
+ * owns it. That replica resumes the hold. Any other replica rejects the request, and the sender resends it until it
+ * reaches the owner. This class also answers the final request with which a caller prepares or rolls back a hold.
  */
 public final class Admission {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Service");
@@ -42,7 +42,10 @@ public final class Admission {
     /** Whether this process has wrapped any data source or HTTP client. */
     public static final AtomicBoolean HAS_WRAPPED = new AtomicBoolean();
 
-    /** Matches "." and ".." path segments, including escaped forms and "..;x". Only some routers resolve them. */
+    /**
+     * Matches "." and ".." path segments, including escaped forms and "..;x". Some routers resolve these segments and
+     * others do not, so the library cannot tell which route such a path will reach.
+     */
     private static final Pattern DOT_SEGMENT = Pattern.compile("(?i)(/|%2f)(\\.|%2e){1,2}($|/|%2f|;|%3b)");
 
     private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
@@ -81,7 +84,7 @@ public final class Admission {
      *
      * @param route the route's options, or null if the route does not take part in transactions
      * @return the joined request, or null if the handler should run without a transaction
-     * @throws Answered if the request is rejected, or only serves to end a hold
+     * @throws Answered if the request is rejected, or if its only purpose is to end a hold
      */
     public Joined join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
@@ -107,7 +110,8 @@ public final class Admission {
             return null;
         }
 
-        // A request that ends a hold needs no route. endHold answers such a request by throwing Answered.
+        // A request that ends a hold needs no route, so handle it before checking the route. For such a request,
+        // endHold throws Answered instead of returning.
         endHold(route, method, headers);
         if (route == null) {
             throw takesNoPart(method, path);
@@ -118,7 +122,7 @@ public final class Admission {
             checkSerializable(route, method, path);
         }
 
-        // A ticket for this service means that an earlier call of the run has already opened a hold.
+        // If the header has a ticket for this service, an earlier call opened a hold, and this call resumes it.
         Holding holding = holding(arrival.header);
         if (holding == Holding.ON) {
             return ownTicket(arrival.header) == null ? beginHold(arrival) : resumeHold(arrival);
@@ -149,15 +153,17 @@ public final class Admission {
                     .prepareHold());
         }
 
-        // The sender asks for a rollback, and may then continue its run. To prevent a lost update, it needs to know
-        // which databases the hold read. If the hold has already ended, that information is gone, so the run must fail.
+        // The sender wants the hold rolled back, but may continue its run and write values based on what the hold read.
+        // The database can no longer protect such a write against a lost update, so the response lists the databases
+        // that the run must no longer write to. If the hold has already ended, that list is gone, and the run must
+        // fail.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
     /**
-     * Refuses a serializable run unless the route declares that level.
+     * Refuses a serializable run unless the route declares SERIALIZABLE isolation.
      *
      * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. Requests outside a
      * distributed transaction would stay at the lower level, and PostgreSQL checks serializability only among
@@ -177,8 +183,8 @@ public final class Admission {
     }
 
     /**
-     * Detects an adapter that is installed twice. The outer one hides the header, so the inner one would run the
-     * handler as outside work and let it commit on its own.
+     * Detects an adapter that is installed twice. The outer adapter hides the transaction header, so the inner one
+     * would run the handler as outside work, and the handler's writes would commit on their own.
      */
     private static void checkNotNested() throws Answered {
         Request outer = openRequest(RunState.Role.SERVICE);
@@ -289,14 +295,16 @@ public final class Admission {
             hold.resume(incoming.request.heldCall, ownTicket(arrival.header));
             return incoming;
         } catch (ConcordatException e) {
-            // The failure is recorded in the run. Finish the request without its handler (status 0) to report it.
+            // resume has recorded the failure in the run. Finish the request to build the response that reports it.
+            // Status 0 means that no handler has responded.
             throw new Answered(incoming.finish(0));
         }
     }
 
     /**
      * Returns the hold that the request's ticket names, or an empty result if the hold has ended. If another replica
-     * issued the ticket, this answers "elsewhere", which makes the sender resend the request.
+     * issued the ticket, this method throws {@link Answered} with the response "elsewhere", which makes the sender
+     * resend the request.
      */
     private Optional<Hold> findHold(SignedHeader header) throws Answered {
         Ticket ticket = ownTicket(header);
@@ -385,7 +393,7 @@ public final class Admission {
         holder.awaitEnd(limit.toMillis());
     }
 
-    /** Rolls back the remaining holds, and waits for pending callbacks. */
+    /** Rolls back the remaining holds, and waits for pending commit and rollback callbacks. */
     public void stop() {
         holder.dropAll();
         OutcomeWatcher.awaitAll();

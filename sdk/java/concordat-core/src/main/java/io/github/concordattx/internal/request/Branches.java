@@ -60,7 +60,7 @@ public final class Branches {
     /**
      * Adds a branch for a pool that does not have one yet. This does not acquire a connection.
      *
-     * @param calls the boundary that isolates successive calls when a service holds the branch open
+     * @param calls separates each call's work from that of earlier calls, if the branch is in a hold
      */
     synchronized LocalBranch add(Pool pool, CallBoundary calls) {
         LocalBranch added = new LocalBranch(run, options, pool, calls, effects::beginScope);
@@ -98,9 +98,9 @@ public final class Branches {
     /**
      * Prepares the branches in parallel. Database errors are recorded as failures of the run instead of being thrown.
      *
-     * @param watched the branch that a service will poll to decide which callbacks to run, or null. This branch
-     *     is prepared even if it is read-only
-     * @param handlerIsRunning whether the handler has not returned yet, for example because it flushed its response
+     * @param watched the branch whose outcome the service will poll to choose between its commit and rollback
+     *     callbacks, or null. This branch is prepared even if it is read-only
+     * @param handlerIsRunning whether the handler is still running, as when it flushes its response before returning
      * @return the receipts of the prepared branches. The list may be incomplete if the run has failed
      */
     List<Receipt> prepare(Branch watched, boolean handlerIsRunning) {

@@ -34,7 +34,10 @@ public final class Call {
     private static final int MAX_REDIRECTS = 5;
 
     private final Request request;
-    /** This call's entry in the request's history, which shows whether an enclosing local transaction rolled back. */
+    /**
+     * This call's entry in the request's history. It records whether a local transaction around the call rolled back,
+     * which matters because a local rollback cannot undo the service's writes.
+     */
     private final Effects.Effect effect;
 
     private final Map<String, String> traceHeaders;
@@ -71,8 +74,8 @@ public final class Call {
     }
 
     /**
-     * Returns a signed header for a request that might bypass {@link #send}. With that header, the service prepares its
-     * work instead of committing it outside the transaction.
+     * Returns a signed header for adapters that cannot guarantee that the HTTP request goes through {@link #send}. If
+     * the request bypasses that method, the header still keeps the service from committing outside the transaction.
      */
     public String fallbackHeader(String method) {
         return request.sender.sign(method, null, null).value();
@@ -181,7 +184,8 @@ public final class Call {
         ResponseHeader header = answer.header();
         int status = answer.response().status();
 
-        // Even a failed call reports which databases it read, because a later write to them could cause a lost update.
+        // Even a failed call reports the databases that it read in branches that have since ended. Record them, because
+        // a write based on those reads would run in a new branch, and could overwrite a concurrent update.
         request.run.receipts.addProtectedReads(header.reads());
 
         // Any reported failure prevents the commit. After a conflict, the application still receives the response.
@@ -194,7 +198,8 @@ public final class Call {
             return;
         }
 
-        // Reject tickets that this request would never exchange for receipts, because their work would be lost.
+        // Held work commits only if its ticket is later exchanged for receipts. That cannot happen if this request does
+        // not use holds, or if the ticket does not identify a call in an open hold, so reject the response.
         boolean ticketsAreUsable =
                 header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
         if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {
@@ -219,8 +224,8 @@ public final class Call {
     }
 
     /**
-     * Improves the advice in a SecondCall error, which means that the run used one database twice. This request's other
-     * calls often reveal the cause, but the service that reported the error cannot see them.
+     * Improves the advice in a SecondCall error, which occurs when a run opens two branches in one database. This
+     * request's other calls often reveal the cause, but the service that reported the error cannot see them.
      */
     private Failure withBestAdvice(Failure failure, CallLog.Entry logged, String source) {
         if (failure.kind() != Failure.Kind.SECOND_CALL) {

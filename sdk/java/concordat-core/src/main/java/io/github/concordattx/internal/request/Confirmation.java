@@ -43,8 +43,8 @@ final class Confirmation {
     }
 
     /**
-     * Checks that a response confirms the isolation level. Do not call this for a response that has already failed the
-     * run.
+     * Prevents a serializable request from succeeding if the given response is unconfirmed. Do not call this for a
+     * response that has already failed the run.
      */
     void check(Target target, Exchange.Answer<?> answer) {
         if (!run.terms.serializable()) {
@@ -59,8 +59,8 @@ final class Confirmation {
         boolean isNoResponse = target.gaveNoResponse(status, header);
 
         // A header reports work by listing receipts, or tickets (which identify held branches) that are not read-only.
-        // If the status is nevertheless an error, a gateway has probably replaced it. The service's branches are then
-        // left out of the commit, so its confirmation no longer applies.
+        // A service never reports work with an error status, so that combination suggests that a gateway changed the
+        // status. The service's branches are then left out of the commit, so its confirmation no longer applies.
         boolean hasWrites = !header.value().equals(ResponseHeader.NONE)
                 || (!header.tickets().isEmpty() && !header.readOnly());
         boolean ignoresWork = status >= 400 && hasWrites;
@@ -89,8 +89,9 @@ final class Confirmation {
     }
 
     /**
-     * Called when a service did work and responded with a redirect, and the redirected request then failed. The first
-     * request's branches are left out of the commit.
+     * Prevents a serializable request from succeeding after a call's work was discarded. For example, a POST writes and
+     * redirects to a GET, which fails. The POST's branches are left out of the commit, so their reads will not be
+     * validated.
      */
     void droppedWork() {
         if (run.terms.serializable()) {
@@ -99,7 +100,10 @@ final class Confirmation {
         }
     }
 
-    /** Prevents the request from succeeding. The first reason is kept, and an application error takes precedence. */
+    /**
+     * Prevents the request from succeeding. Only the first reason is reported, and only if the application does not
+     * fail with an error of its own.
+     */
     private void forbidSuccess(String reason) {
         // Hold the monitor so that other threads see both changes together.
         synchronized (run) {

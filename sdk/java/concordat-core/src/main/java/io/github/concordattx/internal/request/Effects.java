@@ -11,8 +11,8 @@ import java.util.function.Consumer;
 
 /**
  * Records what a request does outside its own databases: calls, payloads and callbacks. Rolling back a local
- * transaction cannot undo these effects. Each effect therefore records its thread and its position in the history, so
- * that a rollback can identify the effects that occurred inside its local transaction.
+ * transaction cannot undo these effects. Each effect therefore records its thread and a sequence number, so that a
+ * rollback can identify the effects that occurred inside its local transaction.
  *
  * <p>For example, a {@code @Transactional} method calls a service that writes, and then rolls back. The service's
  * branch would still commit with the run, so the request is no longer allowed to succeed.
@@ -21,9 +21,9 @@ public final class Effects {
     /** One call, payload, callback, or task for another thread. */
     static final class Effect {
         /**
-         * Maps each thread responsible for the effect to a position in the history. For example, if thread A creates a
-         * task at position 2, and the task makes a call on thread B at position 5, the call's origins map A to 2 and B
-         * to 5.
+         * Maps each thread responsible for the effect to the sequence number at which that thread acted. For example,
+         * if thread A creates a task as effect 2, and the task makes a call on thread B as effect 5, the call's origins
+         * map A to 2 and B to 5. A rollback on either thread can then tell whether it covers the call.
          */
         final Map<Thread, Integer> origins = new HashMap<>(Context.current().parents());
 
@@ -33,7 +33,10 @@ public final class Effects {
         private volatile boolean rolledBack;
     }
 
-    /** The event that a callback waits for. Only COMPLETION is unaffected by enclosing local transactions. */
+    /**
+     * The event that a callback waits for. COMMIT and ROLLBACK callbacks treat the rollback of an enclosing local
+     * transaction as their outcome, whereas COMPLETION callbacks always receive the run's outcome.
+     */
     public enum Trigger {
         COMMIT,
         ROLLBACK,
@@ -51,13 +54,13 @@ public final class Effects {
             return trigger != Trigger.COMMIT || !isUndone();
         }
 
-        /** Reports ABORT instead of COMMIT if the enclosing local transaction was rolled back. */
+        /** Returns the callback, adapted to receive ABORT instead of COMMIT if its local transaction rolled back. */
         Consumer<Outcome> withLocalOutcome() {
             return isUndone() ? outcome -> code.accept(outcome == Outcome.COMMIT ? Outcome.ABORT : outcome) : code;
         }
     }
 
-    /** All effects in the order in which they began. An effect's <em>position</em> is its index in this list. */
+    /** All effects in the order in which they began. The index is an effect's sequence number, or position. */
     private final List<Effect> history = new ArrayList<>();
     /** The JSON payloads, by participant name. */
     private final Map<String, String> payloads = new LinkedHashMap<>();
@@ -92,7 +95,8 @@ public final class Effects {
     }
 
     /**
-     * Marks the start of a local transaction or savepoint on this thread. Report its rollback to the returned scope.
+     * Marks the start of a local transaction or savepoint on this thread. The returned scope must be notified if that
+     * transaction or savepoint rolls back.
      */
     public synchronized Scope beginScope() {
         int start = history.size();

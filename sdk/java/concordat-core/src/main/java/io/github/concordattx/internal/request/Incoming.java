@@ -23,8 +23,8 @@ import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /**
- * A request whose transaction the service has joined. This class runs the handler, ends its work, and builds the signed
- * response header.
+ * An incoming request that takes part in its caller's transaction. This class runs the handler, ends its work, and
+ * builds the signed response header.
  *
  * <p>After a success, the branches are normally prepared and the header lists their receipts. If the run uses holds,
  * the branches stay open instead, and the header carries a <em>ticket</em>, a token that the caller presents with its
@@ -94,10 +94,10 @@ public final class Incoming implements Joined {
                 return succeeded ? hold() : holdWithoutWrites();
             }
 
-            // An exception handler may have turned the handler's exception into a successful status. checkSuccess
-            // allows that only if the request did not write, and such a request normally has nothing to prepare. A
-            // serializable run prepares even read-only branches, however, so in that case the request must be rolled
-            // back explicitly.
+            // An exception handler may have turned the handler's exception into a successful status. The failed
+            // handler's work must still not be prepared. If it wrote, checkSuccess has already failed the run. If it
+            // only read, there is normally nothing to prepare. A serializable run prepares even read-only branches,
+            // however, so it needs an explicit rollback.
             boolean leavesNothing = !succeeded || (handlerError != null && request.run.terms.serializable());
             return leavesNothing ? rollBack() : response(prepare(), List.of(), false);
         });
@@ -135,7 +135,7 @@ public final class Incoming implements Joined {
                 }
             }));
         } finally {
-            // A request without a hold was counted against the thread limit when it was admitted.
+            // Release the thread that was reserved when the request was admitted. A hold releases its own reservation.
             if (!request.sender.tickets.areUsed()) {
                 holder.leaveWithoutHold();
             }
@@ -187,7 +187,8 @@ public final class Incoming implements Joined {
             receipts.addAll(request.prepare(watched, handlerIsRunning()));
             request.run.throwFailure();
         } catch (RuntimeException | Error e) {
-            // Rolling back prepared branches is safe, because no receipt will be sent (A3).
+            // Rolling back prepared branches is safe, because the cluster cannot commit them without their receipts,
+            // which will never be sent (A3).
             request.branches.settle(false);
             throw e;
         }
@@ -210,8 +211,8 @@ public final class Incoming implements Joined {
             held.keepCall(held.branch.equals(watched), handlerIsRunning());
         }
 
-        // A request in a hold has no receipts of its own. Check that the branches prepared by its outgoing calls can
-        // commit together.
+        // This request's branches are not prepared yet, so they have no receipts. Services that it called may have
+        // prepared theirs, so check that those branches can commit together.
         request.checkReceipts(List.of());
         request.end();
 
@@ -226,10 +227,12 @@ public final class Incoming implements Joined {
         request.heldCall.branches().forEach(HeldBranch::undoCall);
 
         // If the failed handler called services that wrote, leave their tickets and receipts out of the response, so
-        // that those writes cannot commit. Roll back their holds now, before the next call can begin new ones.
+        // that those writes cannot commit. Roll back those services' holds now, before the next call can begin new
+        // ones.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
-            // The reads of those services are discarded too, so the response must not claim to be serializable.
+            // Once rolled back, those services' reads cannot be checked for conflicts, so the response must not claim
+            // to be serializable.
             request.confirmation.withhold();
             request.sender.dropHoldsAndLearnReads();
             request.run.throwFailure();
@@ -253,8 +256,8 @@ public final class Incoming implements Joined {
      * Selects the branch to poll for the outcome, or returns null if no callback needs the outcome. The cluster does
      * not notify services, so a service learns the outcome by watching one of its prepared branches.
      *
-     * <p>A branch that wrote is preferred: it is prepared anyway, whereas a read-only branch may be on a replica that
-     * cannot prepare.
+     * <p>A branch that wrote is preferred: it is prepared anyway, whereas a read-only branch may be on a database
+     * replica, which cannot prepare.
      */
     private Branch branchToWatch() {
         if (!request.effects.awaitOutcome()) {
@@ -302,7 +305,8 @@ public final class Incoming implements Joined {
 
     /** Adds diagnostic information to the header, and signs it. */
     private String sign(ResponseHeader response) {
-        // If the run uses one database twice, this flag helps the caller to tell which services were involved.
+        // isLeaf tells the caller that any branch in this response belongs to this service. If the run fails because it
+        // has two branches in one database, the caller's error message can then name the services involved.
         boolean isLeaf = !request.hasCalled() && request.branches.all().size() <= 1;
         return header.signResponse(response.withService(Objects.requireNonNullElse(holder.name, ""), isLeaf)
                 .withUnavailable(request.run.wasUnavailable())

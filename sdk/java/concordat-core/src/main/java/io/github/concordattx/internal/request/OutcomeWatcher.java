@@ -37,8 +37,9 @@ public final class OutcomeWatcher {
         OutcomeWatcher watcher = new OutcomeWatcher(request, request.effects.takeCallbacks());
         OPEN.add(watcher);
 
-        // The marker is kept for MARKER_LIFE after the branch's timeout. In a hold, the first call set that timeout, so
-        // it may expire earlier than this request's.
+        // Poll only while the marker is guaranteed to exist, which is until MARKER_LIFE after the branch's deadline. A
+        // held branch takes its deadline from the hold's first call, so that deadline may be earlier than this
+        // request's.
         long timeLeft = request.hold() == null
                 ? request.run.timeLeft()
                 : Math.min(request.run.timeLeft(), request.hold().timeLeft());

@@ -32,7 +32,7 @@ import java.util.function.Consumer;
 import java.util.stream.Stream;
 
 /**
- * The work of one handler, or of one run of a transaction function: its branches, calls and callbacks.
+ * Tracks the work of one handler, or of one run of a transaction function: its branches, calls and callbacks.
  *
  * <p>Several threads may use a request. It is guarded by the monitor of its {@link RunState}, so that no work can begin
  * after the run has failed or the request has ended. That monitor is never held while waiting for a branch.
@@ -55,7 +55,7 @@ public final class Request {
 
     /** The context class loader of the thread that began the request, which may be null. */
     public final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
-    /** Collects the work that outlives this request if the service holds its branches open. Unused without a hold. */
+    /** Collects the branches and callbacks that a hold keeps after this request ends. Unused without a hold. */
     final HeldCall heldCall;
 
     /** In a serializable run, tracks whether the reads of all called services will be checked for conflicts. */
@@ -139,7 +139,7 @@ public final class Request {
      */
     boolean confirmsLevel(boolean keepsWork) {
         synchronized (run) {
-            // If a response bypassed the library, its call was never checked, and still counts as in progress.
+            // A call remains in progress until the library sees its response, so its reads are still unconfirmed.
             return confirmation.coversCalls() && callsInProgress == 0 && (keepsWork || !hasWorked());
         }
     }
@@ -150,7 +150,8 @@ public final class Request {
      */
     private long poolWait() {
         synchronized (run) {
-            // The count includes the branch that is connecting. A service cannot know what its caller has locked.
+            // A count of 1 means that the new branch is the only one. A service never gets the longer wait, because its
+            // caller may hold locks.
             boolean holdsNothing = run.role != RunState.Role.SERVICE
                     && !called
                     && branches.all().size() == 1;
@@ -242,10 +243,11 @@ public final class Request {
     }
 
     /**
-     * Prepares the holds that this request began, and then its own branches. Call this after {@link #finishWork}.
+     * Asks downstream services to prepare the holds that this request began, and then prepares the request's own
+     * branches. Call this after {@link #finishWork}.
      *
-     * @param watched the branch that a service will poll for the outcome, and that must therefore be prepared even if
-     *     it is read-only; or null
+     * @param watched the branch that the service will poll to learn the outcome, or null. It is prepared even if
+     *     it is read-only
      * @param early whether the handler is still running, for example because it flushed its response
      * @return the receipts of the request's own branches. The list may be incomplete if the run has failed
      */
@@ -337,7 +339,8 @@ public final class Request {
     }
 
     /**
-     * Takes over the callbacks of an earlier call in the hold. They already account for that call's local rollbacks.
+     * Takes over the callbacks of an earlier call in the hold. Each one is already wrapped to allow for any rollback of
+     * the local transaction that registered it, so all of them are invoked whatever the outcome.
      */
     private void inheritCallbacks(List<Consumer<Outcome>> callbacks) {
         callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));

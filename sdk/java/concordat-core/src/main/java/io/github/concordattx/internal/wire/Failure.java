@@ -8,17 +8,17 @@ import java.util.function.Supplier;
 /**
  * The reason why a run cannot commit. A failure is recorded in addition to being thrown, so it takes effect even if the
  * application catches the exception. A service reports it in its response header, for example as "failed conflict
- * deadlock", and the caller decides from its kind whether to retry.
+ * deadlock", and the caller decides from the failure's kind whether to retry.
  *
  * @param participant the database in which the failure occurred, or "" if unknown or not applicable
  * @param cause the underlying exception, or null
  */
 public record Failure(Kind kind, String participant, String message, Throwable cause) {
     /**
-     * The kinds of failure, named as they appear in reports. If a request fails more than once, it keeps the
-     * highest-ranked failure, and the earliest among equals.
+     * The kinds of failure, named as they appear in diagnostic reports. If a request fails more than once, the failure
+     * with the highest rank is kept. In a tie, the earlier one is kept.
      *
-     * <p>Conflicts rank lowest, so that a failure that a retry cannot fix is never hidden by one that it can.
+     * <p>Conflicts rank lowest, so that a retryable failure never hides a permanent one.
      */
     public enum Kind {
         OTHER_CONFLICT("conflict", 0),
@@ -106,7 +106,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                 Kind.SECOND_CALL, participant, "second call to participant " + participant + ": " + explanation, null);
     }
 
-    /** Returns the failure or refusal that a response reports. {@code source} describes the response in the message. */
+    /**
+     * Returns the failure that a service's response reports, which may be a refusal to join the transaction.
+     * {@code source} is a description of the response, for use in the error message.
+     */
     public static Failure reported(ResponseHeader header, String source, Supplier<String> body, Holding holding) {
         Kind kind = Kind.parse(header.value());
         String message = source + " with \"" + header.value() + "\"";
@@ -117,8 +120,9 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         }
 
         if (kind == Kind.SECOND_CALL) {
-            // If the run uses holds, or the service made calls of its own or used several pools, only the service can
-            // see the cause, so prefer its advice. The header value is "failed second-call PARTICIPANT".
+            // The message includes advice on how to avoid using the database twice. Prefer the service's advice when
+            // only the service can see the cause: when the run uses holds, or when the service made calls of its own or
+            // used several pools. The header value is "failed second-call PARTICIPANT".
             boolean serviceKnowsMore = holding == Holding.ON || !header.leaf();
             String advice =
                     serviceKnowsMore && !header.reason().isEmpty() ? header.reason() : holding.adviceForSecondCall();
@@ -153,7 +157,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     /**
-     * Returns the response header that reports this failure. For {@code reads}, see {@link Receipts#protectedReads}.
+     * Returns the response header that reports this failure. {@code reads} lists the databases in which a later write
+     * by the run could cause a lost update; see {@link Receipts#protectedReads}.
      */
     public ResponseHeader header(List<String> reads) {
         ResponseHeader header = kind == Kind.SECOND_CALL
@@ -166,7 +171,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return kind.isConflict();
     }
 
-    /** Returns the HTTP status that replaces a handler's successful status. */
+    /** Returns the HTTP status to send if the handler reported success despite this failure. */
     public int status() {
         return isConflict() || kind == Kind.SECOND_CALL ? 409 : 500;
     }

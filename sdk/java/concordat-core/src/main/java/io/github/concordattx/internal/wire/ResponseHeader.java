@@ -16,7 +16,8 @@ import java.util.stream.Collectors;
  * Ticket}s instead.
  *
  * @param value the part before the parameters, such as "none" or "failed conflict"
- * @param reads the participants where a later write could lose an update; see {@link Receipts#protectedReads}
+ * @param reads the participants in which the request's reads were protected against lost updates until their branch
+ *     ended. A write from another branch lacks that protection; see {@link Receipts#protectedReads}
  * @param participant the participant in which a failure occurred, or ""
  * @param readOnly whether the call added no writes to the holds that the tickets identify
  * @param unavailable whether a database or service was unable to take part in the request or its calls
@@ -42,7 +43,10 @@ public record ResponseHeader(
     public static final String NONE = "none";
     /** The replica is stopping or has no free thread. The handler did not run, and the sender should resend. */
     public static final String BUSY = "busy";
-    /** Another replica has the run's hold, so the sender should resend. The responding replica's id follows. */
+    /**
+     * Another replica has the run's hold, so the sender should resend. In the header, this prefix is followed by the
+     * responding replica's id.
+     */
     public static final String ELSEWHERE = "elsewhere ";
     /** The service refused to join the transaction, for example because the signature is invalid. */
     public static final String REFUSED = "refused";
@@ -119,7 +123,8 @@ public record ResponseHeader(
     }
 
     /**
-     * Parses a header. If its parameters are invalid, the result is {@link #MALFORMED}, unless it reports a failure.
+     * Parses a header. If its parameters are invalid, a header that reports a failure is returned without them, and any
+     * other header yields {@link #MALFORMED}.
      */
     public static ResponseHeader parse(String text) {
         String value = text.split(";", 2)[0];
@@ -156,7 +161,7 @@ public record ResponseHeader(
         return value.equals("failed") || value.startsWith("failed ");
     }
 
-    /** Returns the receipts if the value is a complete list that belongs to this run, and otherwise an empty result. */
+    /** Returns the receipts, or an empty Optional if the value is not a complete list of receipts for this run. */
     public Optional<List<Receipt>> receipts(Terms run) {
         List<Receipt> receipts = Arrays.stream(value.split(" ", -1))
                 .map(Receipt::parse)

@@ -5,8 +5,9 @@ import io.github.concordattx.internal.support.Timers;
 import java.util.function.Consumer;
 
 /**
- * One request's view of its run: the {@link Terms}, the remaining time, and whether the run can still commit. The lower
- * layers share this object, so they do not depend on the request itself. This class is thread-safe.
+ * One request's view of its run: the {@link Terms}, the remaining time, and whether the run can still commit. Branches,
+ * holds and local transactions share this object, so that they need no reference to the request itself. This class is
+ * thread-safe.
  *
  * <p>An application can catch any exception, so throwing one is not enough to stop a commit. The library also records
  * each failure here, and checks the record before further work and before it prepares.
@@ -51,14 +52,17 @@ public final class RunState {
     /** Why the run cannot commit, or null if it still can. A failure is never cleared. */
     private volatile Failure failure;
     /**
-     * Whether a database or service was unable to take part. This affects only the report to the cluster, not the
-     * outcome.
+     * Whether a database or service was unable to take part. This is reported to the cluster, so that the console
+     * attributes a rollback to the outage rather than to the application. It does not affect the outcome.
      */
     private volatile boolean unavailable;
     /** Logs a warning, at most once per route or transaction name. */
     private volatile Consumer<String> warnings = remark -> {};
 
-    /** Whether the run's first failure was an exception from a nested transaction function. */
+    /**
+     * Whether the run's first failure was an exception from a nested transaction function. A transaction started inside
+     * another joins the outer run, so its function cannot be rolled back separately.
+     */
     private volatile boolean failedInNestedFunction;
 
     private volatile boolean timedOut;
@@ -121,7 +125,10 @@ public final class RunState {
         checkTimeoutOf(deadline);
     }
 
-    /** Like {@link #checkTimeout}, for another deadline on the same clock, such as the deadline of a hold. */
+    /**
+     * Records a timeout failure if the given deadline, such as that of a hold, has passed according to
+     * {@link Timers#now}.
+     */
     public synchronized void checkTimeoutOf(long end) {
         if (failure == null && Timers.now() >= end) {
             timedOut = true;

@@ -33,7 +33,10 @@ public final class ConnectionHandle implements InvocationHandler {
 
     private final Handle handle;
     private final boolean strict;
-    /** This connection's session in the branch of {@code owner}. Both fields are null outside a run. */
+    /**
+     * Executes this connection's statements in the branch of the request {@code owner}. Both fields are null outside a
+     * run.
+     */
     private Session session;
 
     private Request owner;
@@ -50,8 +53,9 @@ public final class ConnectionHandle implements InvocationHandler {
     public static Connection open(Pool pool, boolean strict) throws SQLException {
         Context context = Context.current();
 
-        // An id generator gets an unwrapped connection. It reserves a block of ids in a table, and if that reservation
-        // were rolled back with the run, the same ids would be handed out twice.
+        // If an ORM's id generator is asking for the connection, return one that bypasses the run. The generator
+        // reserves a block of ids in a table, and if that reservation were rolled back with the run, the same ids would
+        // be handed out twice.
         if (context != null && context.joined() && IdGenerators.isCalling(pool, context.request().classLoader)) {
             return pool.dataSource.getConnection();
         }
@@ -94,9 +98,10 @@ public final class ConnectionHandle implements InvocationHandler {
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
-            // A thread without a context must not silently commit outside the transaction. Keep using the session
-            // unless the run has returned to its caller or this is outside work. The session rejects statements once
-            // its request has ended.
+            // The connection belongs to a request, but the current thread may have none. Switching to a pooled
+            // connection would then silently commit statements outside the transaction, so it is allowed only for
+            // outside work, or after the run has returned to its caller. Otherwise, keep the session, which rejects
+            // statements once its request has ended.
             if (request == null && !Context.isOutside() && !owner.hasReturnedToCaller()) {
                 return session; // The connection was passed to another thread, or kept after its request.
             }
@@ -167,8 +172,9 @@ public final class ConnectionHandle implements InvocationHandler {
     }
 
     /**
-     * Forwards a method to the pooled connection, and records the state that matters if the connection later enters a
-     * run. A rollback with an argument only returns to a savepoint, so it leaves the transaction open.
+     * Forwards a method to the pooled connection, and tracks open transactions and session changes, in case the
+     * application later uses this connection in a run. A rollback with an argument only returns to a savepoint, so it
+     * leaves the transaction open.
      */
     private Object outside(Method method, Object[] args) throws SQLException {
         Object result = Proxies.call(handle.own(), method, args);

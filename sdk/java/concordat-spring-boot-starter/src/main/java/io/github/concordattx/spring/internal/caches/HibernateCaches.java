@@ -26,8 +26,8 @@ import org.springframework.util.ClassUtils;
  * local commit. This class is public only for {@link ServiceLoader}.
  *
  * <p>As in {@link TransactionalCache}, an update becomes an eviction, which is repeated once the outcome is known.
- * Unlike Spring's caches, these are never read or populated inside a run: each entity lookup would need a query to
- * check whether the run has written, which would cost more than the cache saves.
+ * Unlike Spring's caches, Hibernate's are never read or populated inside a run. Using a cache is safe only until the
+ * run writes, and asking the database about that at every entity lookup would cost more than the cache saves.
  *
  * <p>The proxies wrap the interfaces between Hibernate and its cache provider. They match methods by name, so that one
  * jar supports Hibernate 6 and 7.
@@ -114,7 +114,8 @@ public final class HibernateCaches implements ServiceContributor {
     /**
      * Caches a loaded row unless it may be stale. A transaction whose snapshot predates a run's commit still reads the
      * old row after the eviction. Hibernate normally rejects such a row by comparing the transaction's start time with
-     * the time when the cache entry was unlocked, but runs take no cache locks.
+     * the time when the cache entry was unlocked, but runs take no cache locks, so this method makes an equivalent
+     * check.
      */
     private static Object putIfCurrent(
             CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)
@@ -134,7 +135,10 @@ public final class HibernateCaches implements ServiceContributor {
         return stored;
     }
 
-    /** Evicts now and again after the outcome. Returns null, which Hibernate also accepts as "no lock". */
+    /**
+     * Evicts now and again after the outcome. Returns null, which Hibernate interprets as "no lock" when it is the
+     * result of {@code lockItem} or {@code lockRegion}.
+     */
     private static Object evict(OpenChanges changes, Object key, Runnable eviction) {
         changes.add(key, eviction);
         eviction.run();
@@ -149,7 +153,10 @@ public final class HibernateCaches implements ServiceContributor {
         });
     }
 
-    /** Wraps the region that records when each table last changed. Only query results newer than that are valid. */
+    /**
+     * Wraps the region that records when each table last changed. Hibernate uses a cached query result only if it is
+     * newer than the last change to its tables.
+     */
     private static TimestampsRegion wrapTimestamps(TimestampsRegion region, RegionFactory clock) {
         OpenChanges tables = new OpenChanges(clock::nextTimestamp);
 

@@ -47,15 +47,19 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
     private final ConfigurableListableBeanFactory beans;
     /** The data sources that the configuration keeps out of transactions. */
     private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
-    /** Whether startup has finished. Strict mode is off until then, so that migrations and schema checks can run. */
+    /**
+     * Whether startup has finished. Strict mode, which rejects statements that have lost their transaction context, is
+     * off until then so that migrations and schema checks can run.
+     */
     private volatile boolean started;
 
     public DataSourcePostProcessor(ConcordatProperties properties, ConfigurableListableBeanFactory beans) {
         this.properties = properties;
         this.beans = beans;
 
-        // The library recognizes Hibernate's id generators by this interface. An unrecognized generator's writes would
-        // roll back with the run, so it could issue the same ids twice.
+        // Hibernate's id generators must commit outside the run. Otherwise a rollback would undo their counter updates,
+        // and they could issue the same ids twice. The library recognizes their work by the IsolationDelegate
+        // interface, so it cannot support a version of Hibernate that lacks it.
         Assert.state(
                 !ClassPath.has("org.hibernate.Session")
                         || ClassPath.has("org.hibernate.resource.transaction.spi.IsolationDelegate"),
@@ -111,7 +115,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         }
 
         // Do not check routed pools at startup. A router may include an unsupported pool that no transaction uses, and
-        // no property can exclude just that pool. It is rejected on its first use in a run instead.
+        // no property can exclude just that pool. Such a pool is rejected only if a run uses it.
         UnaryOperator<DataSource> wrapRouted = target -> wrap(target, options, false);
         UnaryOperator<DataSource> wrapDecorated = target -> wrap(target, options, checksDriver && !started);
         DataSource delegate = ClassPath.SPRING_JDBC ? Delegates.wrapTargets(source, wrapDecorated, wrapRouted) : null;
@@ -122,8 +126,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             return delegate;
         }
 
-        // The source is an actual pool. It needs two wrappers, because strict mode, which rejects statements that have
-        // lost their transaction context, must not apply during startup.
+        // The source is an actual pool. It needs two wrappers: a lenient one for use during startup, and one that
+        // applies the configured strict mode afterwards.
         ConcordatDataSource lenient = (checksDriver
                         ? new ConcordatDataSource(source)
                         : ConcordatDataSource.ofAnyDatabase(source))
@@ -132,8 +136,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         DataSource wrapper = lenient.withStrict(options.strict());
 
         // Code with NOT_SUPPORTED propagation expects its writes to commit on their own, which they would not do in a
-        // branch. Spring does not notify transaction listeners of that mode, so check whenever a connection is
-        // requested.
+        // branch. Spring does not notify transaction listeners about NOT_SUPPORTED, so check for it whenever a
+        // connection is requested.
         boolean refusesSuspension = ClassPath.SPRING_JDBC && properties.suspension() != SuspensionMode.JOIN;
         return redirect(source, () -> {
             if (refusesSuspension && LocalTransactions.isSuspendedInRun()) {

@@ -125,7 +125,7 @@ public final class TransactionAdvice implements MethodInterceptor {
             throw e;
         }
 
-        // A pending future or a reactive result means that the method's work continues after the run has ended.
+        // A pending future or a reactive result means that the method's work could continue after the run has ended.
         boolean unfinished = value instanceof Future<?> future
                 ? !future.isDone()
                 : value != null && ReactiveAdapterRegistry.getSharedInstance().getAdapter(value.getClass()) != null;
@@ -137,7 +137,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                             + " submit Concordat.propagate(task) and wait for it");
         }
         if (value instanceof Future<?> future) {
-            future.get(); // Treat a failed future like a thrown exception.
+            future.get(); // A failed future always causes a rollback, regardless of noRollbackFor.
         }
         return new Ending(value, null);
     }
