@@ -34,7 +34,7 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 		alerts[a.GetName()]++
 	}
 	for name, count := range alerts {
-		gauge("alerts", "Firing alerts of this node and, at the leader, of the cluster.", float64(count), "kind", name)
+		gauge("alerts", "Alerts firing on this node. The leader also counts cluster-wide alerts.", float64(count), "kind", name)
 	}
 }
 

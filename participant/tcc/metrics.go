@@ -24,7 +24,7 @@ func (m *manager) initMetrics() {
 func (m *manager) Collectors() []prometheus.Collector {
 	open := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: "concordat", Subsystem: "http", Name: "open_reservations",
-		Help: "Reservations whose try is in flight or that must still be cancelled.",
+		Help: "TCC reservations that are waiting for the service's response to a try request, or that must still be cancelled.",
 	}, func() float64 { return float64(m.openCount()) })
 	return append(m.Store.Collectors("http"), m.calls, m.callSeconds, m.syncSeconds, open)
 }

@@ -32,7 +32,7 @@ func (c *Coordinator) Gauges(gauge GaugeFunc) {
 		}
 		gauge("participant_reachable", "At the leader: 1 if the participant is reachable, otherwise 0.", reachable, label...)
 		gauge("participant_undelivered", "At the leader: branches of the participant whose last call failed.", float64(p.Undelivered().Used()), label...)
-		gauge("participant_active", "At the leader: transactions with a branch at the participant that count against --max-active-at-one.", float64(p.Active().Used()), label...)
+		gauge("participant_active", "At the leader: active transactions that involve the participant. --max-active-at-one limits this number.", float64(p.Active().Used()), label...)
 	}
 }
 

@@ -49,8 +49,8 @@ func newMetrics(s *Server) *metrics {
 		notifications: counter("alert_notifications_total", "POSTs to the alert webhook.", "result"),
 		forgotten:     counter("forgotten_total", "Records of finished branches that were deleted because the cluster no longer needs them.").WithLabelValues(),
 		alerts:        add.NewGaugeVec(prometheus.GaugeOpts{Name: "alerts", Help: "Branches with an active alert."}, []string{"kind"}),
-		preparing:     seconds("prepare_seconds", "Time from a Prepare's arrival to its vote, including lock waits and the sync."),
-		settling:      seconds("settle_seconds", "Time from a Commit's or Rollback's arrival until it is durable."),
+		preparing:     seconds("prepare_seconds", "Time from receiving a Prepare request to voting, including lock waits and the sync."),
+		settling:      seconds("settle_seconds", "Time from receiving a Commit or Rollback request until its result is durable."),
 	}
 	gauge("prepared", "Branches that are prepared and not settled.", func() float64 {
 		n, _ := s.oldest()

@@ -77,7 +77,7 @@ func New(registry prometheus.Registerer) *Leader {
 			"Prepared branches rolled back on this leader's instruction, because the caller committed without listing their receipts. "+
 				"The cause is a failed call or a copied transaction header.", "participant"),
 		Refusals: counters("runs_refused_total",
-			"Runs that this node, as leader, proposed to refuse so that they can never commit. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
+			"Requests by this node, as leader, to record in the Raft log that a run can never commit. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
 		Pauses: counters("pauses_total", "Requests to pause commits that this node handled as leader. Results: resumed, refused (before it held commits back), "+
 			"expired (at its limit), failed.", "result"),
 		Paused:         seconds("pause_duration_seconds", "How long each pause delayed commits.", "result"),

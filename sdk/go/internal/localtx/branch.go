@@ -29,7 +29,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// A Scope is the information about a request that its local transactions need.
+// A Scope gives local transactions access to the state of their request.
 type Scope struct {
 	*branch.Scope
 	Turns   *Turns // the request lock, and whether the request still accepts work
@@ -43,7 +43,7 @@ type Scope struct {
 
 	// ManySubtransactions is set when a branch has created enough subtransactions to slow down other sessions.
 	ManySubtransactions atomic.Bool
-	// WriteStatements counts the statements that have looked like writes.
+	// WriteStatements counts the statements that appear to be writes.
 	WriteStatements atomic.Int64
 }
 

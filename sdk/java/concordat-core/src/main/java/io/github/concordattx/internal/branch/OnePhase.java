@@ -27,7 +27,7 @@ public final class OnePhase {
 
     /**
      * Ends a branch that has begun, and releases its connection. The returned outcome takes precedence over any failure
-     * that the run records during the commit.
+     * that the run records meanwhile. For example, a commit that succeeds after the run's timeout is still a commit.
      */
     public static Outcome commit(Branch branch) {
         return branch.locked(() -> {
@@ -47,8 +47,8 @@ public final class OnePhase {
     /** Ends the branch and returns true if it wrote nothing. Otherwise the branch stays open. */
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
-        // After a failover, a database refuses branches until the cluster has checked it, so the cluster must be told
-        // if this run fails (F3). Setting this flag makes the caller do that, even though nothing is prepared here.
+        // After a failover, a database refuses branches until the cluster has checked it, and a failed run's Release
+        // request triggers that check (F3). This flag makes the caller send one, even though nothing is prepared here.
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;

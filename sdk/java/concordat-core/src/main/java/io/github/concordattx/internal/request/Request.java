@@ -277,7 +277,7 @@ public final class Request {
 
     /**
      * Commits directly instead of preparing, if {@link #mayCommitInOnePhase} allows it. The returned outcome takes
-     * precedence over any failure that the run records during the commit.
+     * precedence over any failure that the run records meanwhile. For example, a commit that succeeds after the run's timeout is still a commit.
      */
     public OnePhase.Outcome commitOnePhase() {
         OnePhase.Outcome outcome = branches.commitOnePhase();
