@@ -29,7 +29,7 @@ type tx struct {
 // begin begins a transaction in a run.
 func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (pgx.Tx, error) {
 	if d.savepoint != nil {
-		return nil, errors.New("concordat: the connection is in a transaction already")
+		return nil, errors.New("concordat: the connection is already in a transaction")
 	}
 
 	// A handle stands for one connection as the application sees it. A transaction on the pool gets a new one.

@@ -62,8 +62,9 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 		return r.Failures.Fail(wire.RollbackOnly("a nested transaction has the hold option, but joins a transaction without it; set WithHold on the outermost one", nil))
 	}
 	if t.isSerializable() && !r.IsSerializable() {
-		return r.Failures.Fail(wire.RollbackOnly("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable; set WithIsolation on the outermost one. "+
-			"For that level in one database only, ask for it in BeginTx or with Route.Isolation", nil))
+		return r.Failures.Fail(wire.RollbackOnly("a nested transaction asks for SERIALIZABLE, but joins a "+
+			"transaction that is not serializable; set WithIsolation on the outermost one. To use that level in only "+
+			"one database, ask for it in BeginTx or with Route.Isolation", nil))
 	}
 	if err := r.Branches.RaiseIsolation(t.Isolation); err != nil {
 		return err

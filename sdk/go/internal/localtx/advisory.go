@@ -23,7 +23,7 @@ func (s *Statement) keepLocks(from *Handle) error {
 		// Suppose that the application takes the same lock on two open connections, and expects the second to wait.
 		// Both share the branch's session, and session locks are reentrant, so both would get the lock at once.
 		if b.locker != nil && b.locker != from && !b.locker.released.Load() {
-			return b.scope.Failures.Fail(Overlap("both take session locks, which would not exclude each other"))
+			return b.scope.Failures.Fail(Overlap("both take session locks, which would not block each other"))
 		}
 		b.locker = from
 	}

@@ -279,8 +279,8 @@ func (tx *Tx) checkLostUpdate() error {
 		case err != nil:
 			return err
 		case prevents:
-			return tx.scope.Failures.Fail(Overlap("one read data, another then wrote, and now the first commits a write, which " +
-				"could be a lost update that the isolation level forbids"))
+			return tx.scope.Failures.Fail(Overlap("one wrote between another's read and commit, risking a lost " +
+				"update that the isolation level should prevent"))
 		}
 	}
 

@@ -99,8 +99,9 @@ func (s *Statement) endSharedRead() {
 		return
 	}
 	if b.history == hasWritten {
-		_ = b.Fail(wire.RollbackOnly("a read had a side effect, such as a write through a view, and the rollback after a later read's error "+
-			"undid it; run the read with the side effect in its own local transaction", branch.Final(s.err)))
+		_ = b.Fail(wire.RollbackOnly("a read had a side effect, such as a write through a view, which was undone "+
+			"when a later read failed; run the read with the side effect in its own local "+
+			"transaction", branch.Final(s.err)))
 	}
 }
 

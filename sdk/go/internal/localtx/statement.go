@@ -197,7 +197,8 @@ func (s *Statement) enter(writer *Tx) (err error) {
 		// An earlier statement of this transaction failed while running inside another transaction's savepoint. The
 		// library rolled that statement back at once, so the database no longer considers the transaction aborted. The
 		// library must therefore reject further statements itself.
-		err = b.scope.Failures.Fail(Overlap("one continued after its statement failed while another had uncommitted writes"))
+		err = b.scope.Failures.Fail(Overlap("one continued despite a statement that failed while another had " +
+			"uncommitted writes"))
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
 	default:
@@ -278,8 +279,8 @@ func (s *Statement) End(err error, seen bool) {
 func (s *Statement) MarkSeen() { s.unseen.Store(false) }
 
 func (s *Statement) unseenFailure() *wire.Failure {
-	return wire.RollbackOnly("a statement failed in a part of its result that the application did not read; "+
-		"read all rows, and check the error after them", branch.Final(s.err))
+	return wire.RollbackOnly("a statement failed in a part of its result that the application did not read; read all "+
+		"rows, and then check for an error", branch.Final(s.err))
 }
 
 // CloseRows buffers any open result, to free the connection.
@@ -356,7 +357,7 @@ func (s *Statement) assessError() {
 	case branch.IsAborted(err):
 		s.tx.aborted = true
 	case err != nil && interrupted:
-		b.Lost = wire.RollbackOnly("the context of a statement ended, and the driver closed the connection of the branch", s.err)
+		b.Lost = wire.RollbackOnly("a statement's context ended, so the driver closed the branch's connection", s.err)
 	case err != nil:
 		_ = b.LoseAfter(s.err)
 	}

@@ -55,8 +55,9 @@ func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext
 // transaction, so Do does not execute them, and fails the request that ctx belongs to.
 func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
 	if other := From(ctx); other != nil && other.Branches != bs {
-		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction that belongs to another request "+
-			"or run; take it from the pool inside the handler or the transaction function", nil))
+		return other.Failures.Fail(wire.RollbackOnly("a statement in this request used a connection or database "+
+			"transaction that belongs to another request or run; take it from the pool inside the handler or the "+
+			"transaction function", nil))
 	}
 	return bs.scope.Do(ctx, from, batch, send)
 }
@@ -118,8 +119,9 @@ func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtrans
 
 // WarnOfSubtransactions logs a warning about too many subtransactions. The who argument names the route or transaction.
 func WarnOfSubtransactions(who string) {
-	log.Printf("concordat: %s wrote data in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. Until "+
-		"it ends, the snapshots of other sessions are slower, especially on standbys: put one local transaction around the loop, or write in a batch; see "+
+	log.Printf("concordat: %s wrote data in so many local transactions or single statements that PostgreSQL no "+
+		"longer caches their subtransactions. Until it ends, snapshots in other sessions are slower, especially on "+
+		"standbys: put one local transaction around the loop, or write in a batch; see "+
 		"docs/operate/databases.md#subtransactions. This is logged once", who)
 }
 

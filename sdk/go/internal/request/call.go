@@ -115,7 +115,8 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
 		if hadWork := cs.effects.failRedirects(c.Redirects); hadWork && cs.sender.Serializable {
-			cs.forbidSuccessAfter("it failed after a redirect, so the reads of its first request will not be validated. Return the call's error, or do not follow the redirect")
+			cs.forbidSuccessAfter("the call failed after a redirect, so the reads of its first request will not be " +
+				"validated. Return the call's error, or do not follow the redirect")
 		}
 	}
 

@@ -81,8 +81,9 @@ func (r *Request) confirmsLevel(keepsWork bool) bool {
 }
 
 func independentInSerializable() *wire.Failure {
-	return wire.RollbackOnly("a serializable transaction cannot have independent work, because two branches in one database could not be ordered. Remove the declaration "+
-		"(Route.Independent or concordat.Independent), and let one service do all the work in that database, with the hold option if it takes several calls", nil)
+	return wire.RollbackOnly("a serializable transaction cannot have independent work, because two branches in one "+
+		"database cannot be ordered. Remove the declaration (Route.Independent or concordat.Independent), and let "+
+		"one service do all the work in that database, using the hold option if that requires several calls", nil)
 }
 
 func payloadInSerializable() *wire.Failure {

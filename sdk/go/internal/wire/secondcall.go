@@ -29,9 +29,10 @@ const (
 
 	AdviceFailedCall = "A failed call may have ended the hold of a downstream service; in that case, run the whole transaction again"
 
-	adviceIndependent = ": let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, and " + riskOfIndependence +
-		"; only if they share no rows and the transaction is not serializable, declare both independent, with the route's independent option (in Go: " +
-		"Route.Independent; in a caller, call concordat.Independent first)"
+	adviceIndependent = ": let one of them do the work. Independent branches block on each other's locks, cannot see " +
+		"each other's writes, and " + riskOfIndependence +
+		"; declare both independent only if they share no rows and the transaction is not serializable, using the " +
+		"route's independent option (in Go: Route.Independent; in a caller, call concordat.Independent first)"
 
 	riskOfIndependence = "can lose updates" // test/sdk requires this exact wording in every library
 )

@@ -271,7 +271,7 @@ export class Scheduler {
   async #runBeside<T>(job: Job<T>): Promise<T> {
     if (!canRunBeside(job)) {
       throw this.savepoints.failOverlap(
-        "one is still open with uncommitted writes, while another or a statement on the pool needs to write",
+        "one is still open with uncommitted writes, while another one, or a statement on the pool, needs to write",
       );
     }
 

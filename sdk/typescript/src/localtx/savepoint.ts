@@ -78,7 +78,7 @@ export class Savepoints {
     // COMMITTED it must not see that write, but on a shared connection it would.
     const { isolation } = transaction.mode;
     if (transaction.stale && isolation && isStricter(isolation, "read committed")) {
-      throw this.failOverlap(`one at the level ${isolation} would see what another has written since its first read`);
+      throw this.failOverlap(`one running at ${isolation} would see writes that another made after its snapshot`);
     }
 
     transaction.lastStatement = ++this.#count;
@@ -153,8 +153,8 @@ export class Savepoints {
 
     throw this.turns.failures.fail(
       "rollback-only",
-      "a read had a side effect, such as a write through a view, and the rollback after the error of a later read " +
-        "may have undone it; run the read with the side effect in its own local transaction",
+      "a read had a side effect, such as a write through a view, which may have been undone when a later read " +
+        "failed; run the read with the side effect in its own local transaction",
       { cause },
     );
   }
@@ -279,8 +279,7 @@ export class Savepoints {
     }
     if (transaction.stale && (await this.branch.preventsLostUpdates())) {
       throw this.failOverlap(
-        "one read data, another then wrote, and now the first writes, which could lose an update that the isolation " +
-          "level protects",
+        "one wrote between another's read and commit, which could lose an update despite the isolation level",
       );
     }
     for (const reader of earlierReaders) reader.stale = true;

@@ -191,7 +191,7 @@ export class Session {
    */
   #noteSessionLock(): void {
     if ([...this.shared.sessions].some((other) => other !== this && other.tookSessionLock)) {
-      const message = overlapMessage("both take session locks, which would not exclude each other");
+      const message = overlapMessage("both take session locks, which would not block each other");
       throw this.#failures.fail("rollback-only", message);
     }
     this.tookSessionLock = true;

@@ -16,7 +16,7 @@ export function countSubtransaction(statements: Statements, transaction: LocalTr
 export function subtransactionsWarning(subject: string): string {
   return (
     `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
-    "needs a savepoint. That slows down the snapshots of other sessions, especially on standbys. Put one local " +
+    "needs a savepoint. That slows down snapshots in other sessions, especially on standbys. Put one local " +
     "transaction around the loop, or send a batch"
   );
 }

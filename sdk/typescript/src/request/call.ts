@@ -111,8 +111,8 @@ class Call<T> {
       if (request.serializable && this.#pendingSource) {
         forbidSuccessAfter(
           request.sender,
-          `it failed after a redirect (${this.#pendingSource}), so the reads of that request will not be validated. ` +
-            "Return the call's error, or do not follow the redirect",
+          `the call failed after a redirect (${this.#pendingSource}), so the reads of that request will not be ` +
+            "validated. Return the call's error, or do not follow the redirect",
         );
       }
 

@@ -155,8 +155,8 @@ export class JoinedRequest implements IncomingRequest {
       // The message omits the handler's exception, because the application chose to hide it from the caller.
       throw request.failures.fail(
         "rollback-only",
-        "the handler failed after a write or a callback, but its response reports success, so the caller could not " +
-          "tell that its work is rolled back; respond to errors with a status of 400 or more",
+        "the handler failed after a write or a callback, but its response reports success, so the caller would not " +
+          "know that its work was rolled back; respond to errors with a status of 400 or more",
       );
     }
 

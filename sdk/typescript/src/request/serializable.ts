@@ -104,11 +104,11 @@ export const REFUSALS = {
     "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
     "Run SQL on a wrapped pool instead, or ask for a weaker level",
   independent:
-    "a serializable transaction cannot have independent work, because two branches in one database could not be " +
+    "a serializable transaction cannot have independent work, because two branches in one database cannot be " +
     "ordered. Remove the declaration (the route's independent option, or independent()), and let one service do all " +
-    "the work in that database, with the hold option if it takes several calls",
+    "the work in that database, using the hold option if that requires several calls",
   nested:
     "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
-    "transaction that level. For that level in one database only, ask for it in a local transaction, or in the " +
+    "transaction that level. To use that level in only one database, ask for it in a local transaction, or in the " +
     "options of the route",
 };

@@ -8,9 +8,9 @@
 /** The suite in test/sdk requires this warning in every message that suggests independent calls. */
 const RISK_OF_INDEPENDENCE = "can lose updates";
 export const INDEPENDENT =
-  "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, " +
-  `and ${RISK_OF_INDEPENDENCE}; only if they share no rows and the transaction is not serializable, declare both ` +
-  "independent, with the route's independent option (independent: true; in a caller, call independent() first)";
+  "let one of them do the work. Independent branches block on each other's locks, cannot see each other's writes, " +
+  `and ${RISK_OF_INDEPENDENCE}; declare both independent only if they share no rows and the transaction is not ` +
+  "serializable, using the route's independent option (independent: true; in a caller, call independent() first)";
 
 export const SAME_DATABASE =
   "two services, a service and the caller, or two pools use the same database, and they cannot share a database " +

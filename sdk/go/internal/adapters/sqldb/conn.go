@@ -53,8 +53,8 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	}
 
 	// A sql.Conn guarantees a single session, but work inside and outside a run uses different sessions.
-	const problem = "a sql.Conn was used both inside and outside the transaction, and would lose the state of its session, such as a schema or role; " +
-		"take one connection inside the transaction, and another for other work"
+	const problem = "a sql.Conn was used both inside and outside the transaction, and would lose its session state, " +
+		"such as a schema or role; take one connection inside the transaction, and another for other work"
 
 	// If this conn has changed the branch's session, for example with SET ROLE, it must stay on that session.
 	if c.request != nil && c.handle.ChangedSession() {
@@ -198,7 +198,7 @@ func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(
 // the conn itself serves as the driver.Tx.
 func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
 	if c.tx != nil || c.savepoint != nil {
-		return nil, errors.New("concordat: the connection is in a transaction already")
+		return nil, errors.New("concordat: the connection is already in a transaction")
 	}
 	r, err := c.route(ctx)
 	if err != nil {

@@ -52,8 +52,8 @@ export const pgDriver: Driver<Client> = {
         const [config] = args;
         if (isCursor(config)) {
           throw new Error(
-            "a cursor or stream would block the connection of the branch; read in pages, or in outside(), where " +
-              "statements commit independently and do not see the writes of the transaction",
+            "a cursor or stream would block the branch's connection; read in pages, or in outside(), where " +
+              "statements commit independently and cannot see the transaction's writes",
           );
         }
 

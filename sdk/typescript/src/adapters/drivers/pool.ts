@@ -91,9 +91,8 @@ export function join<Connection extends EventEmitter>(
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw request.failures.fail(
         "rollback-only",
-        "a listener for the pool's acquire or release event sends statements, but all work of a transaction shares " +
-          "one session, which is taken only once; send them yourself after you take a connection, or once when the " +
-          "pool opens it",
+        "a listener for the pool's acquire or release event sends statements, but a transaction acquires one session " +
+          "for all of its work; send them yourself after you take a connection, or once when the pool opens it",
       );
     }
     checkedOut.add(branch);

@@ -81,7 +81,7 @@ class Connection:
         """Forward other attributes to the driver's connection, taking precautions for those that can send SQL."""
         attribute = getattr(self._driver, name)
         if name.startswith("tpc_") or name in ("transaction", "pipeline", "executescript"):
-            raise Error(f"the driver's {name} cannot be part of a run: use an ordinary transaction of the ORM")
+            raise Error(f"the driver's {name} cannot be part of a run: use an ordinary ORM transaction")
 
         if name in ("run_async", "query"):
             self.lend_driver()

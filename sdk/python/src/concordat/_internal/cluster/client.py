@@ -70,7 +70,7 @@ class Cluster:
                 "in a test, use concordat.testing.enable()"
             )
 
-        backoff, problem = Backoff(runtime, deadline), "an earlier Submit of this client is still unanswered"
+        backoff, problem = Backoff(runtime, deadline), "an earlier Submit from this client is still unanswered"
         while True:
             try:
                 if not self._unanswered:

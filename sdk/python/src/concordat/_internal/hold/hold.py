@@ -120,7 +120,7 @@ class Hold:
 
         if not entry.done():
             self._queue.leave(entry)
-            state.fail(lost_hold("an earlier call of the transaction is still running"))
+            state.fail(lost_hold("an earlier call in this transaction is still running"))
             return False
 
         self._current_entry, self._abandon = entry, abandon

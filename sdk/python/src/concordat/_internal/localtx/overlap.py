@@ -264,7 +264,7 @@ class Scheduler:
         so both would get the lock.
         """
         if any(other.took_session_lock for other in self.checkouts - {checkout}):
-            raise forbid_overlap(self._state, "both take session locks, which would not exclude each other")
+            raise forbid_overlap(self._state, "both take session locks, which would not block each other")
         checkout.took_session_lock = True
 
     # Reading inside another transaction's savepoint.

@@ -231,8 +231,8 @@ class Savepoints:
         if transaction.stale and self.has_written(transaction) and self._branch.prevents_lost_updates():
             raise forbid_overlap(
                 self._state,
-                "one read data, another then wrote, and the first could now lose that update, which the isolation "
-                "level forbids",
+                "one wrote between another's read and commit, risking a lost update that the isolation level should "
+                "prevent",
             )
         if transaction.read_only and not self._dialect.read_only and self.has_written(transaction):
             raise self._state.forbid("a read-only local transaction wrote data: make it and its session read-write")

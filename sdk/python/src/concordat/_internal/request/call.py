@@ -388,8 +388,8 @@ class OutgoingCall:
                 if request.header.serializable:
                     forbid_success(
                         request,
-                        "it failed after a redirect, so the reads of its first request will not be validated. Raise an "
-                        "error, or do not follow the redirect",
+                        "the call failed after a redirect, so the reads of its first request will not be validated. "
+                        "Raise an error, or do not follow the redirect",
                     )
             else:
                 request.keep(work.receipts, work.tickets)

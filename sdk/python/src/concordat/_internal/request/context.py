@@ -32,7 +32,7 @@ def check_strict() -> None:
     """Enforce a pool's ``strict`` option: raise unless the code is in a transaction or inside ``outside()``."""
     if context.get() is None:
         raise NoTransactionError(
-            "this database is strict, and the work is outside a transaction: give a thread its context with "
+            "this database is strict, and the work is outside a transaction: pass the context to the thread with "
             f"contextvars.copy_context().run, and wait for it. {JOB_ADVICE}"
         )
 

@@ -401,8 +401,8 @@ class Request:
         if any(scope.rolled_back for scope in list(self._scopes_with_remote_writes)):
             self.state.forbid(
                 "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be undone "
-                "separately: let the whole request fail, or make the call while no local transaction that may roll "
-                "back is open"
+                "separately: let the whole request fail, or make the call outside any local transaction that may roll "
+                "back"
             )
         if len(self.all_receipts()) > MAX_RECEIPTS:
             self.state.forbid(f"the request has more than {MAX_RECEIPTS} branches: merge some calls")

@@ -35,13 +35,13 @@ PAYLOAD_REFUSAL: Final = (
     "database instead, or ask for a weaker level"
 )
 INDEPENDENT_REFUSAL: Final = (
-    "a serializable transaction cannot have independent work, because two branches in one database could not be "
-    "ordered: remove the declaration (the route's independent option, or concordat.independent()), and let one service "
-    "do all the work in that database, with the hold option if it takes several calls"
+    "a serializable transaction cannot have independent work, because two branches in one database cannot be ordered: "
+    "remove the declaration (the route's independent option, or concordat.independent()), and let one service do all "
+    "the work in that database, using the hold option if that requires several calls"
 )
 NESTED_REFUSAL: Final = (
-    "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it "
-    "on the outermost one. For that level in one database only, ask for it in a local transaction or for the route"
+    "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it on the "
+    "outermost one. To use that level in only one database, ask for it in a local transaction or on the route"
 )
 
 

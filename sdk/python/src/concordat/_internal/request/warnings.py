@@ -8,7 +8,7 @@ from ..log import logger
 
 MANY_SUBTRANSACTIONS: Final = (
     "%s wrote data in 64 or more local transactions or single statements in transaction %s. In PostgreSQL these are "
-    "subtransactions, and having this many slows down the snapshots of other sessions, especially on standbys: put one "
+    "subtransactions, and having this many slows down snapshots in other sessions, especially on standbys: put one "
     "local transaction around the loop, or send a batch. This is logged once for each route or transaction name"
 )
 NO_WORK: Final = (

@@ -19,9 +19,9 @@ LOCK_TIMEOUT: Final = "lock-timeout"
 # go to one service, the remedy is a hold, which keeps one branch open across the calls. Otherwise the application can
 # declare the branches "independent", promising that they share no rows.
 INDEPENDENT_CALLS: Final = (
-    "let one of them do the work. Independent branches do not see each other's writes, wait for each other's locks, "
-    "and can lose updates; only if they share no rows and the transaction is not serializable, declare both "
-    "independent, with the route's independent option (independent=True; in a caller, call concordat.independent() "
+    "let one of them do the work. Independent branches block on each other's locks, cannot see each other's writes, "
+    "and can lose updates; declare both independent only if they share no rows and the transaction is not "
+    "serializable, using the route's independent option (independent=True; in a caller, call concordat.independent() "
     "first)"
 )
 SAME_DATABASE: Final = (

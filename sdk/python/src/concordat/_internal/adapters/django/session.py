@@ -112,7 +112,7 @@ class FirstSession:
         try:
             wrapper._connect_within(request.state.connection_timeout)
         except PoolTimeoutError as error:
-            message = "the pool had no free connection from which this call could take its settings"
+            message = "the pool had no free connection to copy this call's settings from"
             raise request.state.fail(
                 Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)
             ) from error.__cause__

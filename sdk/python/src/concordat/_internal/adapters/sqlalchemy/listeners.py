@@ -144,7 +144,7 @@ class CommitListeners:
         self._at_commits.append(_collected(self._session))
         if not declared:
             self._request.state.forbid(
-                "the session has after_commit listeners, which would run although the transaction may still roll back: "
+                "the session has after_commit listeners, which would run while the transaction can still roll back: "
                 f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True instead"
             )
         if self._request.state.failure:  # do not raise, which would leave the session in the middle of its commit

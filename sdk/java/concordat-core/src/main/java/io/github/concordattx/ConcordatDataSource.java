@@ -56,7 +56,7 @@ public final class ConcordatDataSource implements DataSource {
         KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
             throw new IllegalArgumentException("the URL of this pool starts with " + driver + ", but only PostgreSQL,"
                     + " MariaDB and MySQL can take part in transactions. A test can use @ConcordatTestMode in Spring,"
-                    + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements of this pool may commit"
+                    + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements on this pool may commit"
                     + " independently, do not wrap it; in Spring, set concordat.data-sources.BEAN.enabled=false");
         });
         return pool;

@@ -155,7 +155,7 @@ final class Mysql extends Dialect {
             return run("SELECT CAST(@concordat_branch IS NOT NULL AS CHAR) LIMIT 1")
                     .contains("1");
         } catch (SQLException e) {
-            Log.LOG.log(Level.DEBUG, "the session of the branch is gone", e);
+            Log.LOG.log(Level.DEBUG, "the branch's session is gone", e);
             return false;
         }
     }
@@ -195,7 +195,7 @@ final class Mysql extends Dialect {
             try {
                 run("XA END " + xid());
             } catch (SQLException e) {
-                Log.LOG.log(Level.TRACE, "XA END fails after a deadlock", e);
+                Log.LOG.log(Level.TRACE, "XA END failed, as expected after a deadlock", e);
             }
             run("XA ROLLBACK " + xid());
         }

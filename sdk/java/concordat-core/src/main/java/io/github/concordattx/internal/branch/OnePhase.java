@@ -37,7 +37,7 @@ public final class OnePhase {
                     return commitWriter(branch);
                 }
             } catch (ConcordatException recorded) {
-                Log.LOG.log(Level.DEBUG, "the branch has failed before its one-phase commit", recorded);
+                Log.LOG.log(Level.DEBUG, "the branch failed before its one-phase commit", recorded);
             }
             branch.rollback();
             return Outcome.NO_COMMIT;

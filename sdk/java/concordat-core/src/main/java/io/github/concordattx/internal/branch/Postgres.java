@@ -229,7 +229,7 @@ final class Postgres extends Dialect {
         try {
             settle(false);
         } catch (SQLException e) {
-            Log.LOG.log(Level.DEBUG, "the prepare itself has failed, or the agent has been faster", e);
+            Log.LOG.log(Level.DEBUG, "either the prepare failed, or the agent rolled back first", e);
         }
     }
 
@@ -263,7 +263,7 @@ final class Postgres extends Dialect {
                         run("SELECT concordat.participant_name()").get(0);
             }
         } catch (SQLException e) {
-            Log.LOG.log(Level.DEBUG, "the report of this failure will name no participant", e);
+            Log.LOG.log(Level.DEBUG, "cannot identify the participant for this failure", e);
         }
         return Objects.requireNonNullElse(pool.onlyParticipant, "");
     }

@@ -31,8 +31,8 @@ public final class NestedFunctions {
         }
         if (options.isSerializable() && !request.run.terms.serializable()) {
             throw request.run.refuse("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not"
-                    + " serializable. Set the isolation option on the outermost transaction. For that level in one"
-                    + " database only, set it on the route or on the local transaction");
+                    + " serializable. Set the isolation option on the outermost transaction. To use that level in only"
+                    + " one database, set it on the route or on the local transaction");
         }
 
         request.branches.options.requireIsolation(options.isolation());

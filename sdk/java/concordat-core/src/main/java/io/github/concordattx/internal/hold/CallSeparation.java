@@ -96,15 +96,17 @@ final class CallSeparation implements CallBoundary {
             throw branch.run.refuse(
                     "an earlier call changed the database session in a way that cannot be restored, such as a MySQL"
                             + " variable or a setting with a computed name, and this call would inherit that. Pass such"
-                            + " values as parameters of your statements");
+                            + " values as statement parameters");
         }
         if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
             throw branch.run.refuse(
                     Holder.cannotHold(
-                            "its pool has a hook that may prepare the session for each request, and that"
-                                    + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
-                                    + " DelegatingDataSource. If it treats all requests alike, call withPlainPool(true), or in Spring set"
-                                    + " concordat.data-sources.BEAN.plain-pool=true; later calls then keep the first one's session"));
+                            "its pool has a hook that may set up the session for each request, but would not run again"
+                                    + " for later calls. Move it to a data source in front of the pool, such as"
+                                    + " Spring's DelegatingDataSource. If it treats all requests alike, call"
+                                    + " withPlainPool(true), or in Spring set"
+                                    + " concordat.data-sources.BEAN.plain-pool=true; later calls then keep the first"
+                                    + " one's session"));
         }
     }
 

@@ -191,7 +191,7 @@ public final class LocalBranch {
             endWork(watched, early);
             return true;
         } catch (ConcordatException recorded) {
-            Log.LOG.log(Level.DEBUG, "the local transactions cannot end", recorded);
+            Log.LOG.log(Level.DEBUG, "cannot end the local transactions", recorded);
             branch.rollback();
             return false;
         }

@@ -201,8 +201,8 @@ final class Overlap {
         writers++;
         if (writers == CACHED_SUBTRANSACTIONS && branch.dialect().hasSubtransactions()) {
             branch.run.warnOnce("wrote data in " + writers + " local transactions or single statements, which are"
-                    + " subtransactions in PostgreSQL. Exceeding that number slows down the snapshots of other"
-                    + " sessions, especially on standbys. Put one local transaction around the loop, or use a batch");
+                    + " subtransactions in PostgreSQL. Exceeding that number slows down snapshots in other sessions,"
+                    + " especially on standbys. Put one local transaction around the loop, or use a batch");
         }
     }
 
@@ -254,7 +254,7 @@ final class Overlap {
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new SQLException("interrupted while waiting for another local transaction of this request", e);
+            throw new SQLException("interrupted while waiting for another local transaction in this request", e);
         }
         if (!writer.equals(current)) {
             return;
@@ -362,12 +362,12 @@ final class Overlap {
                 throw branch.run.refuse("a read-only local transaction wrote data; make it and its session read-write");
             }
             if (transaction.failedBeside && transaction.hasWritten()) {
-                throw forbid("one tried to commit a write, although its statement failed while another had uncommitted"
+                throw forbid("one tried to commit a write despite a statement that failed while another had uncommitted"
                         + " writes");
             }
             if (transaction.stale && transaction.hasWritten() && branch.preventsLostUpdates()) {
-                throw forbid("one read data, another then wrote, and now the first commits a write, which could be a"
-                        + " lost update that the isolation level forbids");
+                throw forbid("one wrote between another's read and commit, risking a lost update that the isolation"
+                        + " level should prevent");
             }
             markReadersStale(transaction);
             branch.ownRun(transaction::commit);
@@ -453,7 +453,7 @@ final class Overlap {
 
     static String describe(String how) {
         return "local transactions in the same request overlap: " + how
-                + ". All connections of a request share one session in each database, so run the transactions one after"
-                + " the other, or use one transaction";
+                + ". A request's connections share one session per database, so run the transactions one after the"
+                + " other, or use one transaction";
     }
 }

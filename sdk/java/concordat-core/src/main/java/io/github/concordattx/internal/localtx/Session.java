@@ -179,15 +179,15 @@ public final class Session {
     /** Rejects statements that cannot work inside a branch, and begins the branch if necessary. */
     private void admit(SqlText text) {
         if (text.has(Trait.CONTROL)) {
-            throw run.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction;"
-                    + " use the transactions of JDBC or of your framework, which become savepoints");
+            throw run.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction; use"
+                    + " JDBC or framework transactions instead, which become savepoints");
         }
         if (text.has(Trait.NOTIFY)) {
             throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + Dialect.ADVICE_FOR_NOTIFY);
         }
         if (text.has(SqlText.Form.SETS_ISOLATION)) {
-            throw run.refuse("an isolation level in SQL would not apply, because the request's transaction has begun."
-                    + " Set the isolation option of the route or of the transaction");
+            throw run.refuse("setting the isolation level in SQL has no effect once the request's transaction has"
+                    + " begun. Set the isolation option of the route or of the transaction");
         }
 
         branch.begin(handle.isolation, handle.autoCommit());

@@ -101,8 +101,8 @@ final class SharedReads {
     void checkRollback() {
         branch.ownRun(this::refreshState);
         if (state == State.HAS_WRITTEN) {
-            throw branch.run.refuse("a read had a side effect, such as a write through a view, and the failure of a"
-                    + " read that shared its savepoint undid it. Run the read with the side effect in its own local"
+            throw branch.run.refuse("a read had a side effect, such as a write through a view, which was undone when a"
+                    + " read that shared its savepoint failed. Run the read with the side effect in its own local"
                     + " transaction");
         }
     }

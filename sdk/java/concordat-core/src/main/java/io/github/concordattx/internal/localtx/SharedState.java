@@ -59,7 +59,7 @@ final class SharedState {
      */
     void takesSessionLock(Session session) {
         if (lockOwner != null && !lockOwner.equals(session)) {
-            throw branch.run.refuse(Overlap.describe("both take session locks, which would not exclude each other"));
+            throw branch.run.refuse(Overlap.describe("both take session locks, which would not block each other"));
         }
         lockOwner = session;
     }

@@ -95,8 +95,8 @@ final class Confirmation {
      */
     void droppedWork() {
         if (run.terms.serializable()) {
-            forbidSuccess("it failed after a redirect, so the reads of its first request will not be validated. Let the"
-                    + " call's error end the transaction, or do not follow the redirect");
+            forbidSuccess("the call failed after a redirect, so the reads of its first request will not be validated."
+                    + " Let the call's error end the transaction, or do not follow the redirect");
         }
     }
 

@@ -153,7 +153,7 @@ public final class Incoming implements Joined {
             request.run.failUnlessFailed(
                     "the handler failed after a write or a callback: it threw "
                             + handlerError.getClass().getName()
-                            + ", so its work is rolled back, but the response has status " + status
+                            + ", so its work was rolled back, but the response has status " + status
                             + ". Make the exception handler respond with a status of 400 or more",
                     handlerError);
         }

@@ -94,10 +94,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
     public static Failure independentInSerializable() {
         return rollbackOnly(
-                "a serializable transaction cannot have independent work, because two branches in one database could"
-                        + " not be ordered. Remove the declaration (the route's independent option, or"
-                        + " Concordat.independentCalls), and let one service do all the work in that database, with the"
-                        + " hold option if it takes several calls",
+                "a serializable transaction cannot have independent work, because two branches in one database cannot"
+                        + " be ordered. Remove the declaration (the route's independent option, or"
+                        + " Concordat.independentCalls), and let one service do all the work in that database, using"
+                        + " the hold option if that requires several calls",
                 null);
     }
 

@@ -51,9 +51,9 @@ public enum Holding {
 
     /** Appends the last resort, which is to allow several branches in one database by declaring them independent. */
     static String withIndependence(String remedy) {
-        return remedy + ": let one of them do the work. Independent branches do not see each other's writes,"
-                + " wait for each other's locks, and " + RISK
-                + "; only if they share no rows and the transaction is not serializable, declare both independent, with"
+        return remedy + ": let one of them do the work. Independent branches block on each other's locks, cannot see"
+                + " each other's writes, and " + RISK
+                + "; declare both independent only if they share no rows and the transaction is not serializable, using"
                 + " the route's independent option (in Spring, independent=true in concordat.routes; in a caller, call"
                 + " Concordat.independentCalls() first)";
     }

@@ -255,7 +255,7 @@ public final class RunState {
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            failUnlessFailed("interrupted while waiting for a statement of another thread", e);
+            failUnlessFailed("interrupted while waiting for another thread's statement", e);
         }
         ended = true;
     }

@@ -43,9 +43,9 @@ public final class MyBatisCaches implements Interceptor {
 
     private String advice() {
         return "the MyBatis cache " + configuration.getCacheNames().iterator().next()
-                + " would keep rows of a distributed transaction that rolls back, and miss its commit. Set"
-                + " mybatis.configuration.cache-enabled=false (or cacheEnabled in your own configuration of MyBatis),"
-                + " and use Spring's cache";
+                + " would keep stale rows after a distributed transaction commits or rolls back. Set"
+                + " mybatis.configuration.cache-enabled=false (or cacheEnabled in your own MyBatis configuration), and"
+                + " use Spring's cache";
     }
 
     /** Repeats the check for each session in a run, because a lazily loaded mapper can add a cache after startup. */

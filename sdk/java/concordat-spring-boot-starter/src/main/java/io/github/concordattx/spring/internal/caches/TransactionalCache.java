@@ -117,8 +117,8 @@ final class TransactionalCache implements Cache {
     @Override
     public ValueWrapper putIfAbsent(Object key, Object value) {
         if (!mayFill()) {
-            String message = "putIfAbsent would publish a value before the commit; if it may survive a rollback, as a"
-                    + " lock may, wrap it in Concordat.outside";
+            String message = "putIfAbsent would publish a value before the commit; if the value may survive a rollback"
+                    + " (a lock, for example), wrap it in Concordat.outside";
             Concordat.setRollbackOnly(message);
             throw new IllegalStateException(message);
         }

@@ -27,7 +27,7 @@ public final class WebFluxRefusal implements SmartInitializingSingleton {
                 "a WebFlux server cannot take part in transactions, so its work would commit independently. To take"
                         + " part, use Spring MVC: add spring-boot-starter-web, and set"
                         + " spring.main.web-application-type=servlet. In a gateway, or an application that only begins"
-                        + " transactions, remove concordat.routes and set concordat.service.incoming=ignore; the writes"
-                        + " of its routes then commit independently");
+                        + " transactions, remove concordat.routes and set concordat.service.incoming=ignore; its"
+                        + " routes' writes then commit independently");
     }
 }
