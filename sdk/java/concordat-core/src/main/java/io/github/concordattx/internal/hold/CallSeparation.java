@@ -99,14 +99,13 @@ final class CallSeparation implements CallBoundary {
                             + " values as statement parameters");
         }
         if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
-            throw branch.run.refuse(
-                    Holder.cannotHold(
-                            "its pool has a hook that may set up the session for each request, but would not run again"
-                                    + " for later calls. Move it to a data source in front of the pool, such as"
-                                    + " Spring's DelegatingDataSource. If it treats all requests alike, call"
-                                    + " withPlainPool(true), or in Spring set"
-                                    + " concordat.data-sources.BEAN.plain-pool=true; later calls then keep the first"
-                                    + " one's session"));
+            throw branch.run.refuse(Holder.cannotHold(
+                    "its pool has a hook that may set up the session for each request, but would not run again"
+                            + " for later calls. Move it to a data source in front of the pool, such as"
+                            + " Spring's DelegatingDataSource. If it treats all requests alike, call"
+                            + " withPlainPool(true), or in Spring set"
+                            + " concordat.data-sources.BEAN.plain-pool=true; later calls then keep the first"
+                            + " one's session"));
         }
     }
 
