@@ -28,6 +28,7 @@ func init() {
 			{Name: "jdbc+servlet+httpclient", On: []Engine{Pgbouncer}, Skip: Skip{
 				"Spring/*": noSpring, hook: noHooks,
 				"L1/outside a run the pool works as before": "the driver sets the isolation level for the session, which pgbouncer does not keep",
+				"L17/advice: move every writer*":            "its ordinary writer sets the isolation level for the session too",
 			}},
 			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: Skip{"JDBC/*": withSpring}},
 			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MariaDB, MySQL}, Skip: withTemplates},

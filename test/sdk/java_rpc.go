@@ -32,6 +32,7 @@ func rpcVariants() []Variant {
 			"headers/no cache may store*":                                "no HTTP cache is on the way",
 			"headers/behind nginx*":                                      "no HTTP cache is on the way",
 			"H4/a sender leaves a connection*":                           "the client balances, and not a proxy by connection",
+			"L14/a rollback lists*":                                      "a report names an RPC by its interface, and only approximates an HTTP status",
 			"L7/the framework's own hook*":                               "JDBC has no hooks",
 		})
 		return more
