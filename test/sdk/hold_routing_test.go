@@ -192,6 +192,13 @@ var holdEndCases = []Case{
 			c.Holding(c.Replies(200, "none;hold="+tickets)).Fails("missing-receipt")
 		}
 	}},
+	{Name: "H5/a call cannot declare a hold to be done or busy", Once: true, Run: func(c *C) {
+		for _, state := range []string{"done", "busy"} {
+			x := c.Row("a")
+			liar := c.Replies(200, "none;hold="+ServiceName+"@"+state)
+			c.Holding(c.Call(x.Add(1)), liar).Fails("missing-receipt")
+		}
+	}},
 	{Name: "H5/a prepare without an answer is retried in a new run", Layer: ProtocolRule, Run: func(c *C) {
 		for _, answer := range []*Message{nil, Reply(http.StatusBadGateway)} {
 			x := c.Row("a")

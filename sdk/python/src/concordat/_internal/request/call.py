@@ -25,7 +25,7 @@ from ..runtime import Asyncio, Threads, drive
 from ..wire.call_log import LoggedCall
 from ..wire.errors import ConflictError, MissingReceiptError, SecondCallError
 from ..wire.failure import Failure
-from ..wire.names import Tickets
+from ..wire.names import BUSY, DONE, Tickets
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE
 from .context import current, require_request
@@ -345,14 +345,14 @@ class OutgoingCall:
         """
         if answer.status >= 400:
             # Keep a read-only hold even after an error, because the caller may base a write on a result such as 404.
-            if outcome and outcome.read_only and sent is not None:
+            if outcome and outcome.read_only and sent is not None and _are_usable(outcome.tickets, sent):
                 self._add_tickets(exchange, outcome.tickets, sent)
             return None
         if not outcome and answer.status in REDIRECTS_WITHOUT_EFFECT:
             return None
 
         receipts = outcome.receipts(self._request.header) if outcome else None
-        if not outcome or receipts is None or (outcome.tickets and sent is None):
+        if not outcome or receipts is None or not _are_usable(outcome.tickets, sent):
             return Failure(
                 MissingReceiptError,
                 "the response has no valid Concordat-Receipts header, so the service's work may have committed outside "
@@ -401,6 +401,17 @@ class OutgoingCall:
         if self._queue_entry:
             request.call_queue.leave(self._queue_entry)
             self._queue_entry = None
+
+
+def _are_usable(returned: Tickets, sent: Tickets | None) -> bool:
+    """Return whether the tickets that a call returned can later be exchanged for receipts.
+
+    The call must have asked for holds, and every ticket must identify a step of an open hold. If DONE were accepted
+    here, one service could make another service's work appear to be prepared.
+    """
+    if sent is None:
+        return not returned
+    return all({ticket, sent.get(name)}.isdisjoint({BUSY, DONE}) for name, ticket in returned.items())
 
 
 def _keeps_credentials(source: str, target: str) -> bool:
