@@ -13,6 +13,7 @@ import httpx
 import httpx2
 import pytest
 import requests
+import urllib3
 from aiohttp import test_utils, web
 from aiohttp_client import calls, join_transaction
 from support import answer, handle, receipts, signed
@@ -44,6 +45,26 @@ def test_httpx_keeps_its_mounts_and_leaves_the_request_unchanged(package: Any) -
     assert (len(inside), limited["connect"]) == (1, 1)
     assert limited["read"] <= 60
     assert (outside, unlimited["read"]) == ([], None)
+
+
+@pytest.mark.parametrize("total", [None, 600])
+def test_requests_caps_a_timeout_object_without_modifying_it(total: int | None) -> None:
+    adapter = Mock(requests.adapters.HTTPAdapter)
+    adapter.send.side_effect = requests.ReadTimeout
+    session = concordat.requests.wrap(requests.Session())
+    session.mount("http://", adapter)
+    timeout: Any = urllib3.Timeout(total=total, connect=1, read=600)
+
+    def call() -> None:
+        with pytest.raises(requests.ReadTimeout):
+            session.get("http://other", timeout=timeout)
+
+    handle(call)
+    sent = adapter.send.call_args.kwargs["timeout"]
+    sent.start_connect()
+    assert sent.connect_timeout == 1
+    assert sent.read_timeout <= 60
+    assert timeout.total == total
 
 
 def test_requests_covers_later_adapters_and_hides_secrets() -> None:

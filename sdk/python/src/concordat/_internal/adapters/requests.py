@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import requests
 from requests.adapters import BaseAdapter
+from urllib3 import Timeout
 from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 
 from ..hold.exchange import Answer, Transmission
@@ -144,7 +145,10 @@ def _with_body_in_memory(request: requests.PreparedRequest) -> requests.Prepared
 
 def _limit(timeout: Any, limit: float) -> Any:
     """Cap the application's connect and read timeouts at ``limit`` seconds."""
-    if timeout is not None and not isinstance(timeout, int | float | tuple):  # a urllib3 Timeout object
-        return timeout
+    if isinstance(timeout, Timeout):
+        capped = timeout.clone()
+        capped.total = min(timeout.total, limit) if isinstance(timeout.total, int | float) else limit
+        return capped
+
     pair = timeout if isinstance(timeout, tuple) else (timeout, timeout)
     return tuple(limit if seconds is None else min(seconds, limit) for seconds in pair)
