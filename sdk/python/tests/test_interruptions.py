@@ -30,7 +30,7 @@ def committed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     async def admit(*arguments: object) -> object:
         return SimpleNamespace(body={"index": "1"})
 
-    async def submit(cluster: Cluster, runtime: object, body: Json, *arguments: object) -> Json:
+    async def submit(cluster: Cluster, runtime: object, start: object, body: Json, *arguments: object) -> Json:
         ids.append(body["id"])
         return {"outcome": "COMMIT"}
 
