@@ -22,7 +22,7 @@ const (
 
 // An Answer is the response that a framework adapter must send.
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 type Answer struct {
 	// Status is the HTTP status. The library itself generates 200, 400, 403, 409, 421, 429 and 500.
 	Status int
@@ -39,15 +39,18 @@ type Answer struct {
 // before routing and authentication. The method and path select the [Route]. Pass the path escaped, as in the request
 // line, and use POST for an RPC.
 //
-// If Join returns an Answer, send it and do not run the handler. For status 421 or 429, drain the request body first.
+// If Join returns an Answer, send it and do not run the handler. Statuses 421 and 429 ask the client to resend the
+// request. Drain the request body before sending either, or a client that is still uploading may see a broken
+// connection instead of the status.
 //
 // If there is no Answer, run the handler with the returned context and with [TransactionHeader] removed. If the handler
-// forwarded that header, the next service would prepare work that is never committed.
+// forwarded that header, the next service would prepare work whose receipts nobody collects, so that work would never
+// commit.
 //
 // The IncomingRequest is nil if there is no transaction, if the route ignores it, or if an outer adapter has already
 // joined it. If it is not nil, call Finish before sending the first byte of the response, and then call Close.
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *IncomingRequest, *Answer) {
 	ctx, incoming, answer := s.service.Join(ctx, method, path, headers)
 	if incoming == nil {
@@ -58,7 +61,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 // An IncomingRequest is a request in a caller's transaction; see [Service.Join]. It is not safe for concurrent use.
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 type IncomingRequest struct{ incoming request.Joined }
 
 // Finish ends the request's work. If the HTTP status is below 400, the work is prepared, or kept open in a hold.
@@ -99,7 +102,7 @@ func (in *IncomingRequest) Close() {
 // The request then rolls back regardless of its status. Outside a transaction, the returned function does nothing. The
 // pattern argument is the same as for [IncomingRequest.Matched].
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	return nethttp.WatchHandler(ctx, pattern)
 }
@@ -107,7 +110,7 @@ func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 // A Call is one request to a service. It is intended for adapters of clients that cannot use [Transport]. Following a
 // redirect counts as a separate call.
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 type Call struct {
 	// Method is the HTTP method, which is covered by the signature. Empty means GET. Use POST for an RPC.
 	Method string
@@ -117,13 +120,13 @@ type Call struct {
 	// Header contains the application's headers or RPC metadata, with canonical keys. It is not modified.
 	Header http.Header
 	// Send sends the request once, without following redirects. It is called again if the service was busy, or if the
-	// request reached a replica that does not own the run's hold. In either case, no handler has run. Return the last
-	// response to the application.
+	// request reached a replica that does not own the run's hold. Resending is safe, because no handler has run in
+	// either case. The adapter must return the last response to the application.
 	Send func(context.Context, Try) Reply
 	// Repeatable reports whether Send can resend the body even without [Try.KeepBody].
 	Repeatable bool
-	// EndHold sends an OPTIONS request without a body to the same URL, which tells the service to prepare or roll back
-	// its hold. It may be called from any goroutine until the transaction ends. If it is nil, the call fails in
+	// EndHold tells the service to prepare or roll back its hold, by sending an OPTIONS request with no body to the
+	// call's URL. EndHold may be called from any goroutine until the transaction ends. If it is nil, the call fails in
 	// transactions that use [WithHold].
 	EndHold func(context.Context, Try) Reply
 
@@ -136,14 +139,15 @@ type Call struct {
 }
 
 // RegisterClient records that the application has wrapped a client. Call it when you create an adapter. A service that
-// has wrapped neither a pool nor a client is considered misconfigured, and fails requests that are expected to write.
+// has wrapped neither a pool nor a client is considered misconfigured, because its work could commit outside the
+// transaction. It fails any transactional request whose method or route suggests a write.
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 func RegisterClient() { request.HasWrapped.Store(true) }
 
 // A Try contains the instructions for sending a [Call] once.
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 type Try struct {
 	// Header replaces all headers of the request. If it is nil, send the request unchanged.
 	Header http.Header
@@ -155,11 +159,11 @@ type Try struct {
 
 // A Reply describes the response to a [Try].
 //
-// Like the rest of the API for adapters, it is unstable: it may change in any release.
+// The adapter API is unstable and may change in any release.
 type Reply struct {
 	// Status is the HTTP status, or 0 if there was no response. An RPC adapter must preserve the statuses listed in
-	// [Answer], and may use 500 for all other errors. If the run rolls back after status 0, 502, 503 or 504, the
-	// library's diagnostic report to the cluster gives an outage as the cause.
+	// [Answer], and may use 500 for all other errors. Statuses 0, 502, 503 and 504 indicate an outage: if the run then
+	// rolls back, the library reports the outage to the cluster as the cause.
 	Status int
 	// Receipts contains all values of [ReceiptsHeader].
 	Receipts []string
@@ -183,9 +187,9 @@ func (c Call) Do(ctx context.Context) error {
 // Undelivered reports that the application received an error after [Call.Do] had accepted the response, for example
 // because the body was truncated. Pass that response's [Reply.Receipts] and a non-nil cause.
 //
-// The application now believes that the call failed, but its writes would still commit. To prevent this, if the call or
-// a redirected request before it wrote anything, the calling handler or transaction function fails with
-// [ErrRollbackOnly], even if it reports success.
+// The application now believes that the call failed, so the call's writes must not commit. This includes writes by
+// earlier requests in the same redirect chain. If there are any such writes, the calling handler or transaction
+// function fails with [ErrRollbackOnly], even if it reports success.
 //
 // An adapter that cannot tell whether its client will follow a redirect may report the redirect as undelivered. A later
 // call that lists the same receipts in [Call.Redirects] cancels that report.

@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Config specifies how to reach the cluster. An empty field defaults to the environment variable in its comment.
+// Config specifies how to reach the cluster. An empty field defaults to the environment variable named in its comment.
 type Config struct {
 	// Nodes are the URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES, separated by commas). http:// works only
 	// with nodes that run with --insecure.
@@ -71,9 +71,10 @@ type Branch struct {
 type Result struct {
 	// ID is the id of the transaction, or of its last run.
 	ID string
-	// Committed is false after an error, and for a nested function, whose enclosing run has not committed yet.
+	// Committed reports whether the transaction has committed. It is false after an error. It is also false if
+	// Transaction was called inside another run, because that run has not committed yet.
 	Committed bool
-	// OnePhase is true if the run has committed without the cluster: see [WithOnePhaseCommit].
+	// OnePhase is true if the run committed without involving the cluster; see [WithOnePhaseCommit].
 	OnePhase bool
 	// Pending lists the participants that have not applied the commit yet. They will apply it, but until then, reads
 	// from them may not see the changes.
@@ -88,18 +89,19 @@ type Result struct {
 // reads see the changes. If that takes more than about 5 s, it lists the remaining participants in [Result.Pending].
 //
 // If f returns an error or panics, everything is rolled back and the error or panic is propagated. After a conflict,
-// Transaction rolls back and calls f again, until ctx's deadline, or for 30 s if there is none. Because of these
-// retries, f must have no other side effects; see [AfterCommit] and [WithMaxRetries]. Any other error is an [*Error],
-// which wraps f's error if there was one.
+// Transaction rolls back and calls f again. It keeps retrying until ctx's deadline, or for 30 s if ctx has none.
+// Because of these retries, f must have no side effects outside the transaction; see [AfterCommit] and
+// [WithMaxRetries]. A failure detected by the library or the cluster is returned as an [*Error], which wraps f's error
+// if there was one.
 //
 // If ctx already belongs to a run, f joins that run. An error from f then fails the run with [ErrRollbackOnly].
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options ...Option) (Result, error) {
 	return public(c.caller.Transaction(ctx, f, collect(options)))
 }
 
-// Submit atomically commits payloads in 1 to 64 participants. If a node fails, it resends the request to other nodes
-// until ctx's deadline, or for 30 s if there is none. It returns [ErrAborted] if a participant rejects its payload.
-// Repeating a call with the same payloads and the same [WithID] returns the original outcome.
+// Submit atomically commits payloads in 1 to 64 participants. If a node fails, Submit resends the request to other
+// nodes until ctx's deadline, or for 30 s if there is none. It returns [ErrAborted] if a participant rejects its
+// payload. Repeating a call with the same payloads and the same [WithID] returns the original outcome.
 //
 // Calling Submit inside a run is an error, because it would commit independently of the run. Use [AddBranch] instead,
 // or an [Outside] context if you want an independent commit.

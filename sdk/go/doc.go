@@ -12,8 +12,8 @@
 //	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
 //	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.1.0
 //
-// This command runs a cluster and an agent for each database, and prints the environment variables that configure
-// callers and services:
+// The following command starts a cluster with one agent per database, and prints the environment variables that
+// configure callers and services:
 //
 //	concordat dev --postgres orders=postgres://localhost/orders --mysql stock='root@/stock'
 //
@@ -41,8 +41,8 @@
 // db.WithContext(ctx) or sqlc's queries. A statement without that context would commit outside the transaction. The
 // pool is therefore strict: such a statement fails with [ErrNoTransaction], even in an ordinary request.
 //
-// A background job cannot see the rows that a request wrote until they commit. Start the job from [AfterCommit] or from
-// a database-backed job queue; only the queue survives a crash. For work that does not depend on those rows, such as a
+// A background job cannot see the rows that a request wrote until they commit. Start the job from [AfterCommit], or use
+// a database-backed job queue if the job must survive a crash. For work that does not depend on those rows, such as a
 // migration, mark the context with [Outside] or use the original pool.
 //
 // In an existing application, start with the [Lenient] option. A strict pool would break requests and jobs that pass no
@@ -90,19 +90,21 @@
 //		return orders.AddLine(ctx, id, "tea") // sees the new order
 //	}, concordat.WithHold())
 //
-// Also use a hold if you read in one call and write in the next, because only then can the database prevent a lost
-// update. This includes sending a POST after a GET returns 404: a failed call's writes are rolled back, but the service
-// keeps its snapshot.
+// This open transaction is called a hold. You also need a hold if you read in one call and write in the next, because
+// only then can the database prevent a lost update. This applies even if the first call fails, as when you send a POST
+// because a GET returned 404. The service rolls back the failed call's writes, but keeps the snapshot for the next
+// call.
 //
-// The service needs a [ServiceConfig.Name]. It does not need sticky sessions, because a call is resent until it reaches
-// the right replica. The caller ends the hold with an OPTIONS request, which must reach the middleware. Install the
-// middleware ahead of routing, CORS and authentication, and allow OPTIONS in your API gateway.
+// To support holds, a service needs a [ServiceConfig.Name]. It does not need sticky sessions, because a call is resent
+// until it reaches the replica that owns the hold. The caller ends the hold with an OPTIONS request, which must reach
+// the middleware. Install the middleware ahead of routing, CORS and authentication, and allow OPTIONS in your API
+// gateway.
 //
 // # Retries, deadlocks and errors
 //
 // Two transactions can deadlock across two databases without either database noticing. A transaction therefore waits
-// only about a second for a lock. It is then rolled back, and its function is retried. One execution of the function is
-// called a run.
+// only about a second for a lock. If the wait times out, the transaction is rolled back and its function is retried.
+// One execution of the function is called a run.
 //
 // A retry repeats the function's side effects, so move them to [AfterCommit] and [AfterRollback], or disable retries
 // with [WithMaxRetries]. Callbacks are best-effort. For a message that must not be lost, see docs/guides/job-queues.md.
@@ -121,18 +123,19 @@
 // # Local transactions
 //
 // Your code can still call BeginTx, Commit and Rollback. Inside a run, such a local transaction becomes a savepoint,
-// because its work must stay open until the global commit. Rollback and SET LOCAL work as before. If one of your
-// PostgreSQL functions changes a setting, the library cannot see the change in the SQL text, so declare the setting and
-// its scope as shown in docs/guides/postgres.md.
+// because its work must stay open until the global commit. Rollback works as before. So does SET LOCAL, because the
+// library recognizes it in the SQL text and reverts the setting when the local transaction ends. The library cannot see
+// a change made inside one of your PostgreSQL functions, so in that case declare the setting and its scope as shown in
+// docs/guides/postgres.md.
 //
 // All local transactions in a request share one connection. Once one of them has written, statements on other
 // goroutines wait for it to end, as they would for a lock. After the run's lock timeout, a waiting write fails with
 // [ErrConflict], while a waiting query proceeds. That query sees the open transaction's uncommitted writes, as does any
 // query on the transaction's own goroutine.
 //
-// In PostgreSQL, each write outside a local transaction also gets a savepoint. Too many savepoints slow down other
-// sessions, so the library logs a warning when the count reaches 64. If you write in a loop, wrap the loop in one local
-// transaction.
+// In PostgreSQL, each write outside a local transaction also gets a savepoint, so that an error in it does not abort
+// the request's database transaction. Too many savepoints slow down other sessions, so the library logs a warning when
+// the count reaches 64. If you write in a loop, wrap the loop in one local transaction.
 //
 // Savepoints cannot emulate everything. The following fail the run with [ErrRollbackOnly] and an explanation:
 //
@@ -143,7 +146,8 @@
 //   - Rolling back writes that another transaction may have read.
 //   - Rolling back after calling a service that wrote, because the service's work would still commit.
 //   - Requesting a stricter isolation level after the first statement (see [Route] and [WithIsolation]).
-//   - In MariaDB and MySQL, starting a transaction after an earlier read, unless you declare an isolation level.
+//   - In MariaDB and MySQL, starting a transaction after the request has read data, because the transaction would
+//     inherit that read's snapshot. Declaring an isolation level lifts this restriction.
 //   - Using GET_LOCK, NOTIFY, or a pg_advisory_lock that the request does not release.
 //
 // # Tenants
@@ -157,8 +161,8 @@
 // # Unit tests
 //
 // [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry, it runs each function
-// twice to expose side effects that a retry would repeat. SQLite pools and services without a signing key are allowed
-// only in tests, so call NewTestClient before you set up either:
+// twice to expose side effects that a retry would repeat. Call NewTestClient before you wrap a SQLite pool or create a
+// service without a signing key, because the library allows these only in tests:
 //
 //	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
 //	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {
@@ -200,10 +204,10 @@
 //	go-sql-driver/mysql  1.10     WrapDB
 //	OpenTelemetry        1.45     the module concordatotel
 //
-// The adapter modules are in subdirectories of this module; add them to go.mod as shown under Start. With gin or Echo,
-// you must install the adapter's ReportErrors middleware so that the library can see handler errors. Without it, no
-// transactional request can commit. With gin, pass c.Request.Context() to statements, not c. Echo 5 and Fiber are not
-// supported.
+// The adapter modules are in subdirectories of this module; add them to go.mod as shown in the Start section. With gin
+// or Echo, you must install the adapter's ReportErrors middleware so that the library can see handler errors. Without
+// it, no transactional request can commit. With gin, pass c.Request.Context() rather than c to statements. Echo 5 and
+// Fiber are not supported.
 //
 // An adapter for another framework needs only [Service.Join], [Call] and [InTransaction].
 // This adapter API is unstable: it may change in any release.
@@ -222,10 +226,12 @@
 //     which error to report.
 //   - The gin adapter recognizes gin's recovery middleware by name. If that middleware is installed after ReportErrors,
 //     it would hide panics from the adapter, so transactional requests cannot commit.
-//   - If an HTTP client rejects a redirect, the application sees an error, so the service's writes must not commit. To
-//     detect this, the library searches the call stack for http.Client.Do when the redirect's body is closed.
+//   - A service may write data and then respond with a redirect. If the HTTP client rejects the redirect, the
+//     application sees an error, so those writes must not commit. To detect the rejection, the library searches the
+//     call stack for http.Client.Do when the redirect's body is closed.
 //   - The library assumes that pgx and lib/pq errors expose a SQLSTATE, and tests other drivers by provoking one
 //     harmless error.
-//   - Without [WithName], a transaction is named after its function. The name has only two uses: it appears in reports,
-//     and after a lock timeout, transactions with the same name temporarily get a shorter lock timeout.
+//   - Without [WithName], a transaction is named after its function. The name is used only in reports and to break
+//     deadlocks sooner: after one transaction times out on a lock, transactions with the same name temporarily get a
+//     shorter lock timeout.
 package concordat

@@ -45,8 +45,8 @@ var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cann
 //
 // The interceptors fail a call with:
 //
-//   - ABORTED if the handler returned no error, although it encountered a conflict or tried to open a second branch
-//     in a database that the run has already used.
+//   - ABORTED if the handler reported success despite a conflict, or despite an attempt to open a second branch in a
+//     database that the run has already used.
 //   - INTERNAL if the handler succeeded, but its work cannot commit for another reason.
 //   - PERMISSION_DENIED if the service refuses the transaction.
 //   - INVALID_ARGUMENT if the route requires a transaction and the call carries none.
@@ -197,7 +197,7 @@ func (s server) serveStream(implementation any, stream grpc.ServerStream, info *
 	}
 
 	// Call Join anyway, to mark the context as belonging to a request without a transaction. By default, a wrapped pool
-	// rejects unmarked contexts, so the handler could not otherwise use its database.
+	// rejects any context that the library has not marked, which would leave the handler unable to use its database.
 	ctx, _, answer := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
 	if answer != nil {
 		return send(ctx, *answer)
@@ -242,7 +242,8 @@ func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientCo
 	return err
 }
 
-// holdEnder returns a function that ends a hold, on the connection and with the credentials of the call that began it.
+// holdEnder returns a function that ends a hold. The function uses the same connection and credentials as the call that
+// began the hold.
 func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, firstOptions []grpc.CallOption) func(context.Context, concordat.Try) concordat.Reply {
 	const method = "/" + holdsService + "/" + endMethod
 
@@ -288,8 +289,9 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 		return nil, errStream
 	}
 
-	// Use Call.Do even though no transaction is active. It returns an error if ctx belongs to a run that has ended. For
-	// outside work, it also removes any transaction header that the application copied into the metadata.
+	// No transaction is active, but Call.Do is still needed, because it returns an error if ctx belongs to a run that
+	// has ended. For outside work, it also removes any transaction header that the application copied into the
+	// metadata.
 	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
 		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
 		return concordat.Reply{}

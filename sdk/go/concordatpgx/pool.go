@@ -108,7 +108,7 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 		return nil, err
 	case r == nil && request.IsOutside(ctx): // explicitly marked as outside work
 		return p.beginOutside(ctx, options)
-	case r == nil: // not in a run, so make sure that no run uses this transaction later
+	case r == nil: // not in a run, so guard this transaction against later use by a run
 		return p.db.guard(p.beginOutside(ctx, options))
 	case options.BeginQuery != "" || options.CommitQuery != "":
 		return nil, errors.New("concordat: a transaction in a run is a savepoint, so it cannot have a BeginQuery or CommitQuery")
@@ -141,8 +141,8 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 		return nil, err
 	}
 
-	// Inside a run, no real connection is acquired. The statements go to the branch's connection, and the handle lets
-	// the library tell this Conn from others that share that connection.
+	// Inside a run, no real connection is acquired. All of the request's Conns share the branch's connection, so each
+	// gets a handle by which the library tells them apart.
 	if r != nil {
 		handle := &localtx.Handle{AcquiredWith: ctx}
 		return acquired{&Pool{db: db{pool: p.db.pool, pinned: true, request: r, handle: handle}}, handle.Release}, nil
@@ -166,7 +166,7 @@ type acquired struct {
 
 func (c acquired) Release() { c.release() }
 
-// querier is what a pool, a connection and a transaction have in common.
+// querier contains the methods common to pgx pools, connections and transactions.
 type querier interface {
 	Exec(context.Context, string, ...any) (pgconn.CommandTag, error)
 	Query(context.Context, string, ...any) (pgx.Rows, error)
@@ -201,8 +201,8 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 	case d.request != nil:
 		return d.request, nil
 	case d.pinned:
-		// This connection or transaction was opened outside a run. A run's statement would commit separately from the
-		// run, so RefuseRun returns an error if ctx belongs to a run.
+		// This connection or transaction was opened outside a run. If ctx belongs to a run, the statement would commit
+		// independently of that run, so RefuseRun returns an error.
 		return nil, request.RefuseRun(ctx)
 	}
 	return request.ForPool(ctx, d.pool)

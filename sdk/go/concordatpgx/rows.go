@@ -15,14 +15,14 @@ import (
 )
 
 // Inside a run, all statements of a request share one connection, and a connection can stream only one result at a
-// time. Code written for a pool may still send a statement while it iterates over the rows of another. The types in
-// this file allow that by buffering results in memory.
+// time. However, code written for a pool may send a statement while it is still iterating over an earlier query's rows.
+// The types in this file allow that by buffering results in memory.
 
 // rows implements pgx.Rows inside a run. It streams from the connection until another statement in the request needs
 // that connection, and then buffers the remaining rows in memory.
 type rows struct {
 	whenIdle  func(func() error) error // runs a function while no statement is using the connection
-	statement *localtx.Statement       // is notified when the query ends; nil in a batch
+	statement *localtx.Statement       // notified when the query ends; nil in a batch
 	conn      *pgx.Conn
 	startErr  error // the error returned by Query itself
 
@@ -123,8 +123,8 @@ func (r *rows) close(seen bool) error {
 
 func (r *rows) Close() { _ = r.close(false) }
 
-// decode decodes the current row with one of two functions: live if the rows are still streaming, and buffered if they
-// are in memory. As in pgx, an error closes the rows.
+// decode decodes the current row by calling the live function if the rows are still streaming, or the buffered function
+// if they are in memory. As in pgx, an error closes the rows.
 func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) error) error {
 	isLive, values, err := func() (bool, [][]byte, error) {
 		r.mu.Lock()
@@ -140,7 +140,8 @@ func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) 
 	case values == nil:
 		return cmp.Or(err, errors.New("rows is closed"))
 	default:
-		// Decoding uses the connection's type map, which is not safe for concurrent use, so wait for other statements.
+		// Decoding uses the connection's type map, which is not safe for concurrent use, so wait until no statement is
+		// using the connection.
 		err = r.whenIdle(func() error { return buffered(values) })
 	}
 

@@ -88,7 +88,8 @@ func (t *tx) end(ctx context.Context, commit bool) (err error) {
 	case t.closed:
 		return pgx.ErrTxClosed
 	case t.nested == "":
-		// Release the connection first. End wakes up waiting statements, which must not find it still in use.
+		// Release the connection first. End wakes up any waiting statements, and they must see that the connection is
+		// free.
 		t.release()
 		err = translate(t.savepoint.End(commit))
 	case commit:
@@ -124,9 +125,9 @@ func (t *tx) LargeObjects() pgx.LargeObjects {
 	return t.tx.LargeObjects()
 }
 
-// Conn returns the underlying connection, or nil once the transaction or request has ended. The library cannot see
-// statements sent on it, such as SET LOCAL, and cannot undo their effect on later transactions. Use Conn only in the
-// last transaction that the request commits.
+// Conn returns the underlying connection, or nil once the transaction or request has ended. Statements sent directly on
+// this connection bypass the library. Inside a run, the effect of a statement such as SET LOCAL would therefore leak
+// into the request's later local transactions. Use Conn only in the last transaction that the request commits.
 func (t *tx) Conn() (conn *pgx.Conn) {
 	if t.tx != nil {
 		return t.tx.Conn()

@@ -2,8 +2,8 @@
 
     session = aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls])
 
-Put ``join_transaction`` last, so that it sees every retry made by other middleware. A request that passes its own
-``middlewares`` must include it too.
+Put ``join_transaction`` last in the list, so that it sees every retry made by other middleware. If you pass
+``middlewares`` to an individual request, include ``join_transaction`` there too.
 
 If the transaction uses the ``hold`` option, keep the session open until the transaction ends. With that option,
 services leave their database transactions open between calls, and the library uses the session to end each one with an
@@ -42,7 +42,8 @@ async def _end_call(session: ClientSession, context: SimpleNamespace, event: obj
 
 register_client()
 
-# These events fire once per call, including all its redirects. Middleware runs once for every redirect.
+# Use trace events to mark the start and end of a call, because they fire only once, whereas middleware runs again for
+# every redirect.
 calls = TraceConfig()
 calls.on_request_start.append(_begin_call)
 calls.on_request_end.append(_end_call)
@@ -51,7 +52,8 @@ calls.on_request_exception.append(_end_call)
 
 async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     if not concordat.in_transaction():
-        # Forwarding a copied header would make the service prepare work that is never committed.
+        # A handler may have copied this header from its incoming request. Forwarding it would make the called service
+        # prepare work that is never committed.
         request.headers.popall(TRANSACTION_HEADER, None)
         return await handler(request)
 
@@ -59,7 +61,7 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
     if not call:
         raise concordat.Error("the session lacks trace_configs=[calls]")
 
-    # With holds, the request may have to be resent until it reaches the right replica, so buffer its body.
+    # Buffer the body, because the request may have to be resent until it reaches the replica that has the hold.
     if call.holding and request.body:
         await request.update_body(await request.body.as_bytes())
 

@@ -12,8 +12,8 @@ import (
 
 // A branch begins when a request first uses a pool. The library takes a connection, starts a database transaction, and
 // calls begin_branch, one of the stored routines that Concordat installs in the database. That routine applies the
-// run's timeouts, and rejects the branch if the run already has one in this database, unless the application has
-// declared both branches independent, meaning that neither uses rows that the other writes.
+// run's timeouts, and rejects the branch if the run already has one in this database. A second branch is allowed only
+// if the application has declared both branches independent, meaning that neither uses rows that the other writes.
 
 // Options describe a new branch.
 type Options struct {
@@ -65,9 +65,9 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		// No application statement has run yet, so it is safe to start over after either of the errors below.
 		switch {
 		case hasState(err, stateListsSettings) && !b.TracksSettings:
-			// An administrator has listed settings that the application's stored functions may change, so begin_branch
-			// rejects any branch that does not save and restore them. Saving and restoring takes extra statements, so
-			// the pool enables it only after a branch has been rejected.
+			// An administrator has declared that the application's stored functions may change certain settings. In
+			// such a database, begin_branch accepts only branches that save and restore those settings. This tracking
+			// costs extra statements, so a pool starts without it. Turn it on now and try again.
 			p.listsSettings.Store(true)
 		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
 		default:

@@ -17,9 +17,9 @@
 // A caller commits its own branches with [Branch.Settle] instead of waiting for the agent, and a read-only branch
 // usually ends without a prepare.
 //
-// A request is the work of one handler, or of the caller's function. A branch accesses its request only through a
-// [Scope]. Other packages never check whether the database is PostgreSQL, MariaDB or MySQL; they consult the branch's
-// [Dialect] instead. See docs/design/libraries/branch.md for the specification.
+// A request is the work of one handler, or of the caller's function. A branch accesses the state of its request only
+// through a [Scope]. Other packages never check whether the database is PostgreSQL, MariaDB or MySQL; they consult the
+// branch's [Dialect] instead. See docs/design/libraries/branch.md for the specification.
 package branch
 
 import (
@@ -57,7 +57,7 @@ type Branch struct {
 	SentWrite       bool // a statement looked like a write
 	SentSessionLock bool // a statement's SQL took or released a session lock
 	TracksSettings  bool // settings must be saved and restored around local transactions
-	Depth           int  // the number of open per-call savepoints, which allow undoing a call; 0 unless held
+	Depth           int  // the number of open savepoints that mark the start of a call; 0 unless held
 	HasEarlierCalls bool // the branch contains work from an earlier call in its hold
 	callState
 
@@ -85,7 +85,8 @@ type Branch struct {
 // callState is the part of a branch's state that is reset whenever a held branch passes to the next request.
 type callState struct {
 	// Watched means that the handler has registered callbacks to run after the commit or rollback, and that the service
-	// will learn the outcome by polling this branch. The branch must then be prepared even if it wrote nothing.
+	// will learn the outcome by polling this branch. Polling relies on the marker, so the branch must be prepared even
+	// if it wrote nothing.
 	Watched bool
 
 	// Lost is nil while the branch is usable. Otherwise it describes what went wrong, such as a broken connection. A
@@ -96,7 +97,8 @@ type callState struct {
 	Writes Writes
 }
 
-// PassTo assigns a held branch to a request and resets the per-request state. The request may already own the branch.
+// PassTo assigns a held branch to a request and resets the per-request state. It can also be called for the request
+// that already owns the branch.
 func (b *Branch) PassTo(scope *Scope) {
 	b.scope = scope
 	b.callState = callState{}

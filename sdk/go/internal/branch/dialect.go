@@ -11,7 +11,7 @@ import (
 // PostgreSQL differs from MariaDB and MySQL in how savepoints, errors and prepared transactions work. This file defines
 // the two abstractions that hide those differences. A Dialect tells other packages how the database behaves, so that
 // they can emulate the application's transactions with savepoints. A protocol sends the statements that begin, prepare
-// and end a branch. Both are chosen from the server's version when the branch begins.
+// and end a branch. Both are chosen according to the server's version when the branch begins.
 
 // Syntax selects the lexical rules and commands that the SQL scanner uses.
 type Syntax int
@@ -42,7 +42,7 @@ type Dialect struct {
 	CountsWrites bool
 
 	// CachedSubtransactions is the number of subtransactions (savepoints that contain writes) that the server caches
-	// per transaction. Exceeding it slows down other sessions. Zero means no limit.
+	// per transaction. Exceeding this number slows down other sessions. Zero means no limit.
 	CachedSubtransactions int
 
 	SelectHasEverWritten  string // returns "false" if the branch has never written; rolled-back writes count too
@@ -73,8 +73,8 @@ type SettingRoutines interface {
 	// Keep records that a statement changed these settings at session level, so that Restore does not revert them.
 	Keep(session []string) string
 	// Restore reverts a local transaction's settings. If one of the application's stored functions changed a setting,
-	// the library cannot tell whether the change should outlast the transaction. The SQL then fails, unless such
-	// changes have been declared to be either transaction-level or session-level.
+	// the library cannot tell whether the change should outlast the transaction. The SQL then fails, unless the scope
+	// of such changes (transaction or session) has been declared in advance.
 	Restore() string
 	// EndSharedReads is used instead of Restore after consecutive autocommit queries have shared one savepoint. It
 	// fails if any of them changed a setting, because the change could have leaked into the queries that followed.
@@ -90,8 +90,8 @@ type SettingRoutines interface {
 
 // LockRoutines generates the SQL that makes the application's session locks last until the global commit.
 type LockRoutines interface {
-	// Keep returns a query that acquires each of the session's locks again, so that they survive the application's
-	// unlock. The query returns the kept locks, and takes its previous result as a parameter.
+	// Keep returns a query that acquires each of the session's locks again, so that the locks remain held after the
+	// application releases them. The query returns the kept locks, and takes its previous result as a parameter.
 	Keep() string
 	// Transfer converts the locks returned by the Keep query from session-level to transaction-level locks.
 	Transfer(kept string) string
@@ -100,8 +100,8 @@ type LockRoutines interface {
 // A protocol begins and ends a branch. There are three implementations: one for PostgreSQL, one for MariaDB and MySQL,
 // and one for test mode.
 //
-// The closing parameter of some methods contains cleanup statements, such as RELEASE SAVEPOINT, to execute before the
-// transaction ends.
+// Some methods take a parameter named closing, which lists cleanup statements, such as RELEASE SAVEPOINT, to execute
+// before the transaction ends.
 type protocol interface {
 	// begin starts the transaction, and then executes the given statements.
 	begin(ctx context.Context, then []string) error
@@ -121,8 +121,9 @@ type protocol interface {
 	// "expired" (too late to tell, since the marker may have been deleted) or "unknown" (ask again).
 	outcome(ctx context.Context, conn Conn) (string, error)
 	// protectedReads returns the database's participant names, joined by "+", if the given isolation level prevents
-	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. The library
-	// uses the result to reject a later write to that database in a separate branch; see reads.go.
+	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. That protection
+	// ends with the branch, so the library uses the result to stop the run from writing to the same database in another
+	// branch; see reads.go.
 	protectedReads(ctx context.Context, level string) (string, error)
 
 	// restoreVariables resets user variables between calls. beforeRead and hasWritten detect writes that are not

@@ -60,7 +60,8 @@ func (b *Branch) InheritIsolation(declared string) error {
 	return b.RequireIsolation(declared)
 }
 
-// Isolation returns the branch's level, querying the database if necessary. An error marks the branch as lost.
+// Isolation returns the branch's level, querying the database if necessary. If the query fails, the branch is marked as
+// lost (unusable).
 func (b *Branch) Isolation() (_ string, err error) {
 	if b.isolation == "" {
 		b.isolation, err = b.askIsolation(b.Dialect.selectIsolation)

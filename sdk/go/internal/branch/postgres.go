@@ -92,8 +92,8 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	return b.Exec(ctx, append(statements, then...)...)
 }
 
-// lockKey returns the key of the advisory lock that begin_branch uses to detect a second branch of the same run. It
-// computes the same value as the lock_key routine.
+// lockKey returns the key of the advisory lock that begin_branch uses to detect a second branch of the same run. The
+// result matches that of Concordat's stored routine lock_key.
 func lockKey(run string) int64 {
 	hash := sha256.Sum256([]byte(run))
 	return int64(binary.BigEndian.Uint64(hash[:]))
@@ -150,8 +150,8 @@ func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
 	return p.keep(ctx, closing, "CALL concordat.end_read_only_branch()", "COMMIT")
 }
 
-// keep ends the transaction without discarding its work. It first sends the closing statements, which clean up after
-// the application's local transactions, and then the statements that prepare or commit.
+// keep ends the transaction without discarding its work. It first sends the SQL in closing, which cleans up after the
+// application's local transactions, and then the statements that prepare or commit.
 func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
 	err := p.b.Exec(ctx, slices.Concat(closing, statements)...)
 	if err != nil { // the cause may be a failover, which makes every connection's cached receipt stale
@@ -166,8 +166,9 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 	}
 
 	// validate_branch runs after the prepare, so a branch that failed validation is still prepared, and blocks other
-	// serializable branches. Its receipt was never sent, so the cluster cannot commit it, and it is safe to roll it
-	// back without the agent. An error is ignored, because it means that the branch was never prepared.
+	// serializable branches. Rolling it back without the agent is safe, because the cluster cannot commit a branch
+	// whose receipt was never sent. An error is ignored: either the branch was never prepared, or the agent will roll
+	// it back later.
 	if p.b.scope.Serializable && p.b.mayBePrepared {
 		_ = p.settle(ctx, false)
 	}
@@ -204,8 +205,8 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 
 func (p postgresProtocol) restoreVariables() []string { return nil }
 
-// beforeRead does nothing, because PostgreSQL can report directly whether a savepoint has written. MySQL must instead
-// record its row counters before a read, to compare them afterwards.
+// beforeRead does nothing, because PostgreSQL can report directly whether anything has been written since a savepoint.
+// With MySQL, the library must instead compare the session's row counters before and after a read.
 func (p postgresProtocol) beforeRead(context.Context, *Writes) error { return nil }
 
 // hasWritten reports whether the local transaction tx (or the whole request, if tx is nil) has written. The

@@ -24,10 +24,11 @@ func (b *Branch) Rollback(ctx context.Context) {
 		b.rolledBack = true
 		b.learnParticipant(ctx)
 
-		// Even a failed request can tell the caller something about the data, as a 404 does, and the caller may base a
-		// write on it. After the rollback, the isolation level no longer protects that write from a lost update, so
-		// tell the caller which database was read (see reads.go). A request that sent only INSERT, UPDATE or DELETE
-		// statements has no reads to report, and can safely be repeated.
+		// Even a failed request can reveal data. For example, a 404 tells the caller that a row does not exist, and the
+		// caller may base a write on that. The write would run in a new database transaction, so the isolation level
+		// could not prevent a lost update. Report which database was read, so that the caller's library can reject the
+		// write (see reads.go). A request that sent only INSERT, UPDATE or DELETE statements has no reads to report,
+		// and can safely be repeated.
 		if b.Queried {
 			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
@@ -84,12 +85,13 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 
 // Withdraw rolls back a service's prepared branch if the handler fails after the prepare.
 //
-// This needs no decision from the cluster, because the receipt was never sent.
+// This needs no decision from the cluster, because the receipt was never sent, and the cluster cannot commit the branch
+// without it.
 func (b *Branch) Withdraw(ctx context.Context) error {
 	err := b.Settle(ctx, false)
 
 	// Tell the caller which database was read, as Rollback does. This is required only at isolation levels that prevent
-	// lost updates. If the level cannot be determined, report the database to be safe.
+	// lost updates. If the level cannot be determined, report the database anyway, as a precaution.
 	if b.reportReadsAfterRelease(ctx) != nil {
 		b.scope.Reads.Add([]string{b.receipt.Participant})
 	}

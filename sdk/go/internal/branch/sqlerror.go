@@ -12,9 +12,9 @@ import (
 )
 
 // This file classifies database errors. An ordinary error, such as a constraint violation, is left for the application
-// to handle. Other errors fail the whole run, even if the application ignores them. These include conflicts such as
-// deadlocks, which the caller retries, and unsupported operations. The stored routines that Concordat installs in each
-// database report the latter with SQLSTATEs of class YC.
+// to handle. Other errors fail the whole run, even if the application ignores them. These include conflicts, such as
+// deadlocks, after which the caller retries the transaction. They also include unsupported operations. The stored
+// routines that Concordat installs in each database report unsupported operations with SQLSTATEs of class YC.
 
 // SQLSTATEs raised by Concordat's routines and by PostgreSQL.
 const (
@@ -24,7 +24,7 @@ const (
 	stateBranchEnded    = "YC003" // the application has ended the branch's transaction itself
 	stateSessionState   = "YC004" // an unsupported session lock or temporary table
 	stateSettingChanged = "YC005" // a setting was changed in a way that is not visible in the SQL text
-	stateListsSettings  = "YC006" // save the settings listed in concordat.setting, and begin the branch again
+	stateListsSettings  = "YC006" // the branch began without saving the settings listed in concordat.setting
 
 	stateNotSupported         = "0A000"
 	stateReadOnly             = "25006"
@@ -57,8 +57,8 @@ const (
 	numberIdleTimeout      = 4031
 )
 
-// codes extracts an error's SQLSTATE and, in MariaDB and MySQL, its error number. It has to probe for them, because
-// database/sql defines no interface for error codes and this module imports no drivers.
+// codes extracts an error's SQLSTATE and, in MariaDB and MySQL, its error number. It has to try each driver's
+// convention in turn, because database/sql defines no interface for error codes and this module imports no drivers.
 func codes(err error) (state string, number int) {
 	const codeField = 'C' // the SQLSTATE field in PostgreSQL's ErrorResponse
 

@@ -55,8 +55,8 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 
 	body := t.submission(st, r)
 
-	// If the Submit has to be resent, a failover may be in progress. Submit calls r.Close before resending, so that the
-	// run does not occupy its connections while it waits.
+	// If the Submit has to be resent, a failover may be in progress. The cluster client therefore calls r.Close before
+	// resending, so that the run does not tie up database connections during the wait.
 	resp, submit, err := t.cluster.Submit(ctx, st, body, r.Close)
 	result := cluster.Result{ID: t.ID}
 
@@ -136,9 +136,9 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	sum := r.Effects.Summary()
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
 
-	// Include the run's id if the run may have prepared branches (Exposed). Also include it if Client.Transaction was
-	// given an id with WithID, because the cluster could not otherwise tell this Submit from another caller's Submit
-	// with the same id and payloads.
+	// Include the run id if the run may have prepared any branches (Exposed). Also include it if the application passed
+	// WithID to Client.Transaction. Two callers could then submit the same transaction id and payloads, and only the
+	// run id would let the cluster tell them apart.
 	if sum.Exposed || t.ChosenID && !t.submitted {
 		body.Run = r.Run
 		body.Held = t.Hold

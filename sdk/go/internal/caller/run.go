@@ -53,8 +53,8 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 
 	// The function literal runs only if f or the prepare fails. Its argument is the error that f returned, if any.
 	retry, err := t.work(ctx, r, f, func(own error) {
-		// Reaching the default lock timeout suggests a deadlock across databases. Make transactions with this name give
-		// up sooner for a while; see locktimeout.go.
+		// Reaching the default lock timeout suggests a deadlock across databases. To break such deadlocks sooner,
+		// temporarily shorten the lock timeout for transactions with this name; see locktimeout.go.
 		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
 			t.suspects.add(t.Name)
 		}
@@ -124,11 +124,13 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		}
 	}
 
-	// The run's failure takes precedence, because the function's error is probably just a symptom of it.
+	// A failure recorded by the library takes precedence over f's error, which is probably just a symptom of that
+	// failure.
 	if failure := r.Failures.Overriding(own); failure != nil {
 		retry = failure.Kind == wire.ErrConflict
 
-		// Using one database twice is normally a permanent error, but a retry helps if a proxy duplicated the call.
+		// A run fails if it begins two branches in one database. That error is normally permanent, but a retry helps if
+		// the second branch came from a call that a proxy duplicated.
 		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r) {
 			t.repeatedCalls = t.repeatedCalls + 1
 			retry = true
@@ -136,7 +138,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		return retry, (&wire.Error{ID: t.ID, Participant: failure.Participant(), Message: failure.Message, Kind: failure.Kind}).Because(failure.Cause).Because(own)
 	}
 
-	if r.Remaining() <= 0 && !over(ctx) { // the run timed out, rather than the application's context
+	if r.Remaining() <= 0 && !over(ctx) { // the run's own timeout expired, not the application's context
 		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.Timeout, defaultTimeout))
 		return false, (&wire.Error{ID: t.ID, Message: message}).Because(context.DeadlineExceeded).Because(own)
 	}

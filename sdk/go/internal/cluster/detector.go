@@ -114,8 +114,8 @@ func (c *Client) learn(fresh *Status, err *TryError) {
 }
 
 // reasonToGiveUp returns why a try should be cancelled, or nil if it should keep waiting. old is the Status at the time
-// the try was sent, and fresh is a probe result that names a leader. silent means that the try's node has stopped
-// answering probes.
+// the try was sent, and fresh is a probe result that names a leader. silent means that the node to which the try was
+// sent has stopped answering probes.
 func reasonToGiveUp(old, fresh *Status, silent bool) error {
 	switch {
 	case fresh.ClusterID != old.ClusterID || fresh.Timeline != old.Timeline:

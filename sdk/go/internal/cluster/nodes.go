@@ -82,7 +82,7 @@ func (c *Client) ask(s *search, failed string) {
 			switch {
 			case a.err != nil:
 				// Keep the most useful error. A temporary error beats a permanent one, because it means that waiting
-				// may help. Among temporary errors, a node's response beats a network failure.
+				// may help. Among temporary errors, an error response from a node beats a network failure.
 				if s.err == nil || s.err.permanent() || a.err.status != 0 && !a.err.permanent() {
 					s.err = a.err
 				}

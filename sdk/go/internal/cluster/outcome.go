@@ -20,8 +20,8 @@ type Result struct {
 	Results   map[string]json.RawMessage
 }
 
-// Response is the cluster's answer to a request to commit (Submit), abandon a run (Release), look up a transaction
-// (Get), or test whether an id is unused (Check).
+// Response is the cluster's answer to any of four requests: Submit (commit a run), Release (abandon a run), Get (look
+// up a transaction) and Check (test whether an id is unused).
 type Response struct {
 	Outcome   string
 	Heuristic string                                      // see IsHeuristic
@@ -117,8 +117,8 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 		case found.Outcome == "COMMIT" && !found.IsHeuristic():
 			return wire.AlreadyCommitted(id)
 		case found.Outcome == "ABORT", found.IsHeuristic(), !pause(ctx, tries):
-			// The transaction aborted, is heuristic, or is still undecided at the deadline. Result returns the
-			// appropriate error in each case.
+			// The transaction aborted, has a heuristic outcome, or is still undecided at the deadline. Result returns
+			// the appropriate error in each case.
 			_, err := found.Result(id)
 			return err
 		}

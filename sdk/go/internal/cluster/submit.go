@@ -20,8 +20,8 @@ type Submission struct {
 	ID  string `json:"id,omitempty"`
 	Run string `json:"run,omitempty"`
 
-	// Since is a position in the Raft log from before the run began. The cluster uses it to tell a long-delayed request
-	// from a new transaction.
+	// Since is a position in the Raft log from before the run began. The cluster eventually forgets finished
+	// transactions, and uses this position to distinguish a new transaction from a delayed request for a forgotten one.
 	Since string `json:"since,omitempty"`
 
 	Wait        string         `json:"wait,omitempty"`         // "COMPLETED" also waits for the branches to settle
@@ -63,11 +63,12 @@ type FailureReport struct {
 // Seconds formats a duration for the cluster.
 func Seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) }
 
-// Submit asks the cluster to commit, and resends the request until it is answered. It invokes the repeated callback
-// before each resend. If there is no error, the response's outcome is COMMIT or ABORT.
+// Submit asks the cluster to commit, and resends the request until it is answered. Before each resend, it calls
+// repeated(). If there is no error, the response's outcome is COMMIT or ABORT.
 //
 // While a Submit is unanswered, the client starts no new runs, since each would leave prepared branches that cannot be
-// decided. A Submit with payloads is exempt: it may merely be waiting for one slow participant's vote.
+// decided. A Submit with payloads does not block new runs, because it may merely be waiting for one slow participant's
+// vote.
 func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repeated func()) (*Response, Delivery, *TryError) {
 	var unblock func()
 	submit := &call{path: "/v1/transactions", body: body}
@@ -104,8 +105,8 @@ func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission
 	return &resp
 }
 
-// Release asks the cluster to abandon a run, and returns the outcome if it is certain. After ReleaseWait, it returns ""
-// but keeps trying in the background, so that the locks are freed before the run's timeout.
+// Release asks the cluster to abandon a run, and returns the outcome if it is certain. If no answer arrives within
+// ReleaseWait, it returns "" but keeps trying in the background, so that the locks are freed before the run's timeout.
 func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission) string {
 	release := &call{path: "/v1/transactions/" + id + ":release", body: body}
 
@@ -129,8 +130,8 @@ func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submi
 	}
 }
 
-// Report tells the cluster about a transaction that is not in its log. The request is only diagnostic, so it is never
-// resent.
+// Report tells the cluster about a transaction that is not in the Raft log. The request is only diagnostic, so it is
+// never resent.
 func (c *Client) Report(ctx context.Context, st *Status, id string, report *Report) {
 	body, _ := json.Marshal(Submission{Report: report}) // cannot fail for strings and numbers
 	_ = c.try(context.WithoutCancel(ctx), reportTimeout, st.address+"/v1/transactions/"+id+":report", st.ClusterID+"/"+st.Timeline, body, &struct{}{})

@@ -22,8 +22,8 @@ import (
 
 const maxResponse = 32 << 20 // bytes
 
-// TryError describes the failure of one try. Its exported fields are decoded from the node's error response, whose
-// action tells the client to send the same request again (RESEND), start a new run (RETRY) or give up (FAIL).
+// TryError describes the failure of one try. Its exported fields are decoded from the node's error response. The Action
+// field tells the client to send the same request again (RESEND), start a new run (RETRY) or give up (FAIL).
 type TryError struct {
 	Message string `json:"message"`
 	Details struct {
@@ -75,7 +75,7 @@ func (e *TryError) AsError(id string, kind error) *wire.Error {
 	return (&wire.Error{ID: id, Reason: e.reason(), Participant: e.Details.Participant, Message: e.Message, Kind: kind}).Because(e.cause)
 }
 
-// try sends one request, and decodes the response into out. Without a body it is a GET.
+// try sends one request, and decodes the response into out. The request is a GET if body is nil, and a POST otherwise.
 //
 // If cluster is not empty, it has the form CLUSTER_ID/TIMELINE, and a node of any other cluster rejects the request.
 func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster string, body []byte, out any) *TryError {

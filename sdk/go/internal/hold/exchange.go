@@ -30,8 +30,8 @@ const (
 	maxConnectFailures = 16
 )
 
-// A Sender is the information about a request that its outgoing calls need. Its fields do not change once application
-// code is running.
+// A Sender contains the state that a request needs in order to make outgoing calls. Its fields do not change once
+// application code is running.
 type Sender struct {
 	*branch.Scope
 	Header      wire.Run // the request's own header, from which outgoing headers are derived
@@ -63,7 +63,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 		lastMiss      string // the latest "elsewhere" answer, which names the replica that sent it
 		newConnection bool
 	)
-	giveUpAt := e.From.Remaining() / 2 // stop waiting for a busy service in time to retry the whole run
+	giveUpAt := e.From.Remaining() / 2 // if the service stays busy, leave time to retry the whole run
 
 	for {
 		reply, response := e.tryUntilConnected(ctx, newConnection)

@@ -15,7 +15,7 @@ import (
 // branch tracks which steps its savepoints belong to. For example, if only steps 0 and 2 use the orders database, that
 // branch has two savepoints. Undoing everything after step 0 means rolling back to the second savepoint.
 
-// A heldBranch is a branch together with a record of the calls that have used it, which is needed to undo them.
+// A heldBranch is a branch that records which calls have used it, so that those calls can be undone.
 type heldBranch struct {
 	*localtx.Branch
 	calls []heldCall // oldest first, and never empty; calls[i] starts at savepoint number i+1
@@ -63,7 +63,7 @@ func (h *Hold) HasBranchIn(p *branch.Pool) bool { return h.find(p) != nil }
 // Borrow lends the hold's branch in p to the request that scope describes, beginning a new branch if necessary.
 //
 // It can return both a branch and an error, for example if the savepoint cannot be set. The request must then still add
-// the branch to its own list, so that it is cleaned up when the request ends.
+// the branch to its own list, so that the branch is cleaned up when the request ends.
 func (h *Hold) Borrow(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
 	b := h.find(p)
 	if b == nil {
@@ -86,7 +86,7 @@ func (h *Hold) Borrow(ctx context.Context, scope *localtx.Scope, p *branch.Pool,
 
 // beginBranch begins the hold's branch in p, with the current request as its first call.
 func (h *Hold) beginBranch(ctx context.Context, scope *localtx.Scope, p *branch.Pool, options branch.Options) (*localtx.Branch, error) {
-	// A held branch occupies a connection between calls, so each pool allows only a limited number of them. The branch
+	// A held branch occupies a connection between calls, so each pool limits the number of held branches. The branch
 	// calls TakeSlot to wait for a free slot before it takes a connection.
 	options.TakeSlot = func(ctx context.Context) (func(), error) { return acquireSlot(ctx, p, h.holder.maxHolds) }
 	begun, err := localtx.BeginBranch(ctx, scope, p, options)
@@ -133,9 +133,10 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	case kept < 0: // none of the later steps used this branch
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
-		// All of the branch's calls are undone, but the hold continues, and at least one of those calls has returned a
-		// result. For example, service A read a row through this service and then answered 404. A's call to this
-		// service is undone, yet A's caller may act on the 404, so later calls must see the same snapshot.
+		// Every call in this branch must be undone, but the hold continues, and the run may still rely on what a
+		// finished call read. For example, service A calls this service to look up a row, and then answers 404. Because
+		// A's request failed, its call to this service is undone. A's caller may still act on the 404, however, so
+		// later calls must see the same snapshot.
 		//
 		// Roll back to the first savepoint instead of ending the transaction. The savepoint stays open, so record an
 		// empty placeholder call, because b.calls must have one entry per savepoint.

@@ -64,10 +64,9 @@ type Hold struct {
 	steps    []step        // the finished calls, oldest first
 	branches []*heldBranch // one per pool that the calls have used
 
-	// reads lists, for each request served, the databases that it read. A branch adds its database when it ends. The
-	// run may continue after the hold is rolled back, and a later write based on those reads could then overwrite a
-	// concurrent update. Holder.Drop therefore reports the databases to the caller, which fails the run if it writes to
-	// one of them.
+	// reads lists the databases that each request has read. A database is added when its branch ends. If the hold is
+	// rolled back but the run continues, a write based on those reads could overwrite a concurrent update. Holder.Drop
+	// therefore reports the databases to the caller, whose library then rejects writes to them by failing the run.
 	reads []*branch.ProtectedReads
 }
 
@@ -147,8 +146,8 @@ func (h *Hold) unlock() {
 // supervise runs on its own goroutine for the life of the hold, and rolls back any remaining work when the hold ends.
 //
 // Until then, it pings the hold's connections between calls. This matters if the response to the first call is lost:
-// the caller then has no ticket with which to end the hold, so an agent kills the hold's database sessions instead. The
-// next ping fails, and supervise frees the connections without waiting for the hold to expire.
+// the caller then has no ticket with which to end the hold, so an agent terminates the hold's database sessions
+// instead. The next ping fails, and supervise frees the connections without waiting for the hold to expire.
 func (h *Hold) supervise() {
 	for contexts.Sleep(h.ctx, pingInterval) && h.lock(h.ctx) {
 		if slices.ContainsFunc(h.branches, (*heldBranch).IsBroken) {

@@ -13,9 +13,9 @@ import (
 )
 
 // This file matches incoming requests to the holds that this process keeps open. A hold records each call as a step.
-// The response to the call carries a ticket, a token that names the service, this replica (the holder) and that step.
-// The run's next request presents that ticket to continue in the same database transactions. A final request, with
-// end=prepare or end=drop in its header, prepares the hold or rolls it back.
+// The response to the call carries a token called a ticket, which identifies the service, this replica (the holder) and
+// the step. The run's next request presents the ticket so that it can continue in the hold's open branches. A final
+// request, with end=prepare or end=drop in its header, prepares the hold or rolls it back.
 
 // These errors ask the sender to try again. The handler has not run, and the run has not failed.
 var (
@@ -25,7 +25,7 @@ var (
 
 // A Holder tracks one service's holds in this process. It is safe for concurrent use.
 type Holder struct {
-	ID string // random, to distinguish this holder from replicas and from services with the same name
+	ID string // random, to distinguish this holder from other replicas and from other services with the same name
 
 	name       string // the service's name; may be empty
 	maxHolds   int    // the limit on held branches per pool; 0 disables holds, and negative selects the default
@@ -38,7 +38,8 @@ type Holder struct {
 }
 
 // NewHolder returns a service's Holder. A nil maxHolds selects the default. When steps are rolled back, the Holder
-// calls rolledBack with the callbacks registered during those steps. rolledBack must not wait for them to finish.
+// calls rolledBack with the callbacks registered during those steps. rolledBack must not wait for the callbacks to
+// finish.
 func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks []Callback)) (*Holder, error) {
 	if name != "" && !wire.ValidServiceName(name) {
 		return nil, fmt.Errorf("concordat: ServiceConfig.Name must be 1 to 64 characters from [A-Za-z0-9._-], got %q", name)
@@ -60,7 +61,8 @@ func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks
 func (h *Holder) IsElsewhere(run wire.Run) bool {
 	ticket, _ := run.Tickets.Find(h.name)
 
-	// A replica with holds disabled serves application calls itself, whichever replica the ticket names.
+	// A replica with holds disabled serves a request even if the ticket names another replica, unless the request asks
+	// to end a hold.
 	ignoresTickets := h.maxHolds == 0 && run.End == ""
 	return ticket.Holder != "" && ticket.Holder != h.ID && !ignoresTickets
 }
@@ -71,8 +73,8 @@ func (h *Holder) find(run wire.Run) *Hold {
 
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// Check the run too. Other services see the ticket, and must not use it to read or commit this run's work from
-	// another transaction.
+	// The hold must also belong to the request's run. Other services see the ticket, and could otherwise use it to read
+	// or commit this run's work from another transaction.
 	if found := h.bySteps[ticket.Step]; found != nil && found.run == run.Name() {
 		return found
 	}
@@ -90,8 +92,8 @@ type Admission struct {
 func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	ticket, _ := run.Tickets.Find(h.name)
 
-	// In the handler's own calls, replace this service's ticket with a "busy" mark. If a request arrives with that
-	// mark, we know that the chain of calls has looped back to this service.
+	// To detect a chain of calls that loops back to this service, replace this service's ticket with a "busy" mark in
+	// the handler's outgoing calls. A request that has looped back then arrives with that mark.
 	tickets := run.Tickets.With(wire.Ticket{Name: h.name, State: wire.Busy})
 
 	switch {
@@ -169,10 +171,10 @@ func (h *Holder) forget(ended *Hold) {
 
 // Drop handles an end=drop request by rolling back the hold.
 //
-// The run may continue afterwards, but the rollback ends the isolation of the hold's reads, so a write based on them
-// could cause a lost update. The response therefore lists the databases that the hold read at a level that prevents
-// lost updates, and the caller rejects later writes to them. If the hold has already ended, that list is unknown, and
-// the response reports a conflict.
+// The run may continue afterwards, and may try to write values based on what the hold read. After the rollback, the
+// database can no longer stop such a write from causing a lost update. The response therefore lists the databases in
+// which the hold's reads were protected against lost updates by the isolation level. The caller rejects later writes to
+// those databases. If the hold has already ended, that list is unknown, and the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
 	if found == nil || found.ctx.Err() != nil {

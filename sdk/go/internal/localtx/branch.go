@@ -72,7 +72,7 @@ type Branch struct {
 
 	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
 	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write
-	// could lose an update and is rejected.
+	// could lose an update. The library therefore rejects later writes.
 	LostLocks bool
 
 	callState
@@ -85,7 +85,7 @@ type callState struct {
 	releasedLocks   bool // a transaction that only locked rows was rolled back
 
 	open    []*Tx      // the application's open local transactions
-	current *Tx        // the one open transaction that has savepoints, or nil; see overlap.go
+	current *Tx        // the open transaction that currently owns the savepoints, or nil; see overlap.go
 	last    *Statement // the latest statement, until CompleteStatement is called
 	locker  *Handle    // the connection that last took a session lock, or nil
 
@@ -96,8 +96,8 @@ type callState struct {
 func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options branch.Options) (_ *Branch, err error) {
 	b := &Branch{scope: scope}
 	options.Savepoints = func(d *branch.Dialect) (statements []string) {
-		// TakeSlot is set only for a branch in a hold. There, each call also gets a savepoint, so that the call can be
-		// undone.
+		// TakeSlot is set only for a branch in a hold. In a hold, each call also gets a savepoint, so that the call can
+		// be undone.
 		if held := options.TakeSlot != nil; held {
 			statements = []string{callSavepoint(1)}
 		}
@@ -147,7 +147,7 @@ func (b *Branch) EndWork() {
 }
 
 // MayHaveWritten reports whether the current request may have written. It returns false only after checking with the
-// database. An error marks the branch as lost.
+// database. If that check fails, the branch is marked as lost (unusable).
 func (b *Branch) MayHaveWritten() (_ bool, err error) {
 	b.Writes.Wrote = b.Writes.Wrote || b.statementFailed
 	if !b.Writes.Wrote {
@@ -176,8 +176,8 @@ func (b *Branch) close() []string {
 		b.Discard()
 	}
 
-	// Release the last local transaction's savepoint first. If that transaction was read-only, the mode remains in
-	// effect until the release, and would prevent the branch from writing its marker.
+	// Release the last local transaction's savepoint first. If that transaction was read-only, read-only mode remains
+	// in effect until the release, and would prevent the branch from writing its marker.
 	return slices.Concat(b.releaseTxSavepoint(), b.transferLocks())
 }
 
@@ -189,8 +189,8 @@ func (b *Branch) Rollback(ctx context.Context) {
 	b.CloseRows()
 
 	// An application that changes a session setting normally resets it before releasing the connection. After a
-	// failure, however, the library may have rejected that statement, or a rollback may undo it. Discard the connection
-	// so that the pool's next user cannot inherit the setting.
+	// failure, however, the library may have rejected the reset, or the rollback may undo it. Discard the connection so
+	// that the pool's next user cannot inherit the setting.
 	if b.session.changed() {
 		b.Discard()
 	}

@@ -45,11 +45,11 @@ func (b *Branch) BeginCall() error {
 }
 
 // EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
-// locks on which its caller may still rely; see checkReleasedLocks for an example.
+// locks that the caller may believe are still held; see checkReleasedLocks for an example.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	// Writes.Wrote is reset for the next call, so record the write in b.history. PostgreSQL reports only whether the
-	// branch has ever written. If a query in a later call failed, the library could otherwise conclude that rolling
-	// back the query had undone a write, and fail the run needlessly (see sharedreads.go).
+	// Record the write in b.history, because Writes.Wrote is reset for the next call. After rolling back a failed
+	// query, the library may ask PostgreSQL whether the branch has ever written (see sharedreads.go). Without this
+	// record, it would mistake this call's write for one that the rollback had undone, and fail the run needlessly.
 	if b.Writes.Wrote {
 		b.history = max(b.history, mayHaveWritten)
 	}

@@ -72,15 +72,15 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 			return nil, err
 		}
 
-		// A writer on this goroutine cannot end while we wait. An overdue writer has already made one statement wait
-		// for the full timeout, so further reads do not wait for it again.
+		// Do not wait for a writer on this goroutine, because it cannot end while the goroutine is blocked. A writer
+		// marked as overdue has already made one statement wait for the full timeout, so later reads skip the wait.
 		if writer.goroutine == GoroutineID() || writer.overdue && s.canRunBeside() {
 			return writer, nil
 		}
 
 		writer.await(s.Ctx, b.scope.ConnectionTimeout())
 
-		// The request may have ended while we waited. Check that before touching the branch, because in a hold, the
+		// The request may have ended during the wait. Check that before touching the branch, because in a hold, the
 		// branch may already belong to the next call.
 		if err := s.tx.scope.Turns.MayContinue(s.Ctx); err != nil {
 			return nil, err
@@ -99,12 +99,12 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 	}
 }
 
-// canRunBeside reports whether the statement appears to neither write nor change the session, so that nothing is lost
-// if the writer's rollback undoes it.
+// canRunBeside reports whether the statement appears to change neither data nor session state. Such a statement can run
+// inside the writer's savepoint, because it has no effects for the writer's rollback to undo.
 func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
 
-// await waits up to d for the transaction to end. Meanwhile, it releases the request lock, which serializes the
-// request's statements, so that the transaction can make progress.
+// await waits up to d for the transaction to end. The transaction cannot make progress without the request lock, which
+// serializes the request's statements, so await releases that lock while it waits.
 func (tx *Tx) await(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -171,9 +171,9 @@ func (tx *Tx) resumeSavepoints() (statements []string) {
 	return statements
 }
 
-// readsBesideInSavepoint reports whether the database supports read-only savepoints, as PostgreSQL does. A read beside
-// a writer then runs in such a savepoint, which stops it from writing through a stored function. In MariaDB and MySQL,
-// the library checks for writes after the read instead.
+// readsBesideInSavepoint reports whether the database supports read-only savepoints, as PostgreSQL does. If so, a read
+// beside a writer runs in a read-only savepoint, so that it cannot write through a stored function. In MariaDB and
+// MySQL, the library checks for writes after the read instead.
 func (b *Branch) readsBesideInSavepoint() bool { return b.Dialect.SetReadOnly != "" }
 
 // beginBeside returns the SQL that lets a statement read while writer stays the current transaction.
@@ -200,9 +200,10 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
 
-	// In MariaDB and MySQL, a read needs no setup. However, a command such as RELEASE SAVEPOINT would fail, because
-	// only the writer's savepoints exist in the database. So first create each savepoint that the statement names. If
-	// the writer has a savepoint of the same name, fail the run rather than replace it.
+	// In MariaDB and MySQL, a read needs no setup. However, the statement may be a command such as RELEASE SAVEPOINT,
+	// which would fail because only the writer's savepoints exist in the database. To avoid that error, first create
+	// each savepoint that the statement names. If the writer has a savepoint of the same name, fail the run rather than
+	// replace it.
 	var statements []string
 	for _, own := range s.traits.Savepoints {
 		if lastNamed(writer.nested, own.Name) >= 0 {
@@ -258,13 +259,13 @@ func (tx *Tx) otherReaders() (readers []*Tx) {
 	return readers
 }
 
-// checkLostUpdate runs when the current transaction commits. Suppose that A reads a row, B updates it and commits, and
-// A then overwrites it. The database sees a single transaction, so it cannot detect the lost update. If the isolation
-// level promises to prevent lost updates, the library fails the run instead.
+// checkLostUpdate runs when the current transaction commits. Suppose that local transaction A reads a row, local
+// transaction B updates it and commits, and A then overwrites it. The database sees a single transaction, so it cannot
+// detect the lost update. If the isolation level promises to prevent lost updates, the library fails the run instead.
 //
-// The check has two halves. When B commits its write, A is marked as stale, because what A read may be out of date.
-// When the stale A commits a write, the run fails. The library does not track rows, so it assumes that both
-// transactions used the same ones.
+// The check has two steps. When B commits its write, A is marked as stale, because what A read may be out of date. If A
+// later commits a write, the run fails. The library does not track rows, so it assumes that both transactions used the
+// same ones.
 func (tx *Tx) checkLostUpdate() error {
 	readers := tx.otherReaders()
 	if !tx.stale && len(readers) == 0 {

@@ -60,7 +60,8 @@ type Tx struct {
 
 	// These fields describe how the transaction has overlapped with others; see overlap.go.
 	//
-	// stale means that another transaction committed a write after this one read, so a write here could lose an update.
+	// stale means that another transaction has committed a write since this one read data. A write by this transaction
+	// could therefore cause a lost update.
 	stale       bool
 	overdue     bool // another transaction has timed out waiting for this one to end
 	readsBeside int  // the number of reads by other transactions that could see this one's uncommitted writes
@@ -70,7 +71,7 @@ type Tx struct {
 // that a rollback can tell what has happened since.
 type savepoint struct {
 	name           string
-	effects        int // the number of the request's calls, payloads and callbacks
+	effects        int // the number of calls, payloads and callbacks that the request has recorded
 	readsBeside    int // the number of reads by other transactions that could see this one's writes
 	settingChanges int // the number of statements that changed a setting
 
@@ -121,7 +122,8 @@ func (tx *Tx) mark(name string) savepoint {
 	return savepoint{name: name, effects: tx.scope.Effects.Count(), readsBeside: tx.readsBeside, settingChanges: tx.settings.changes}
 }
 
-// End commits or rolls back the transaction. A failed rollback fails the whole branch instead of returning an error.
+// End commits or rolls back the transaction. If a rollback fails, End returns no error, but the branch can no longer
+// commit.
 func (tx *Tx) End(commit bool) error {
 	defer tx.signalEnded()
 
@@ -220,8 +222,8 @@ func (tx *Tx) leave() {
 }
 
 // rewind handles the effects that the database cannot undo when it rolls back to the savepoint. Calls made and
-// callbacks registered since the savepoint are marked as rolled back, so that the request can check, before it
-// prepares, that it will not commit work that the application meant to undo. If another transaction may have read the
+// callbacks registered since the savepoint are marked as rolled back. The request checks these marks before it
+// prepares, to avoid committing work that the application meant to undo. If another transaction may have read the
 // writes that are being undone, the request can no longer succeed.
 func (tx *Tx) rewind(to savepoint) {
 	// Read-only transactions routinely end with a rollback, which does not mean that their calls should be undone.
@@ -233,9 +235,10 @@ func (tx *Tx) rewind(to savepoint) {
 	}
 }
 
-// countWriter counts the local transactions that write, once each. In PostgreSQL, each of them is a subtransaction, and
-// too many subtransactions slow down other sessions. When the count reaches the number that PostgreSQL caches per
-// session, the request is flagged to log a warning.
+// countWriter adds tx to the branch's count of local transactions that have written, unless tx is already counted. In
+// PostgreSQL, each such transaction is a subtransaction, and too many subtransactions slow down other sessions. When
+// the count reaches the number that PostgreSQL caches per session, countWriter sets a flag that makes the request log a
+// warning.
 func (tx *Tx) countWriter() {
 	if tx.sentWrite {
 		return
@@ -289,7 +292,7 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 		case s.Action == sqltext.Set:
 			nested = append(nested, tx.mark(s.Name))
 		case i < 0 && tx.branch.Dialect.NestsSavepoints: // unknown name, which PostgreSQL reports itself
-		case i < 0: // unknown name, which in MariaDB or MySQL could match an earlier transaction's savepoint
+		case i < 0: // reject an unknown name, which in MariaDB or MySQL could match an earlier transaction's savepoint
 			return nil, fmt.Errorf("concordat: savepoint %s does not exist in this transaction", s.Name)
 		case s.Action == sqltext.Release:
 			nested = nested[:i]

@@ -34,8 +34,8 @@ var (
 type Statement struct {
 	Ctx  context.Context // the statement's context, which is also cancelled when the request ends
 	Conn branch.Conn
-	// Rows must be set by the adapter if the result is still open when it returns. In that case, Rows is responsible
-	// for calling End.
+	// Rows is the statement's open result. The adapter's send function must set it if it returns before the result is
+	// closed. Rows is then responsible for calling End.
 	Rows interface {
 		// Buffer reads the rest of the result into memory, and ensures that End has been called.
 		Buffer()
@@ -44,7 +44,7 @@ type Statement struct {
 	branch  *Branch
 	tx      *Tx
 	traits  sqltext.Traits // what the statement may do, judging by its SQL text
-	nested  []savepoint    // the application's savepoints in tx, assuming that the statement succeeds
+	nested  []savepoint    // the application's savepoints in tx, as they will be if the statement succeeds
 	beside  bool           // the statement runs inside another local transaction's savepoint; see overlap.go
 	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
 
@@ -125,9 +125,9 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Local transactions share the connection, so wait while another one has uncommitted writes. If the wait would
-	// deadlock or takes too long, awaitWriter returns that transaction, and the statement must run inside its savepoint
-	// (see overlap.go).
+	// Local transactions share the connection, so wait while another one (the writer) has uncommitted writes. If
+	// waiting would deadlock or take too long, awaitWriter gives up and returns the writer. The statement must then run
+	// inside the writer's savepoint (see overlap.go).
 	writer, err := s.awaitWriter()
 	if err != nil {
 		return err
@@ -148,9 +148,10 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Reject the statement if it would get weaker isolation than the application may expect. A write could lose an
-	// update if an earlier call in the hold locked rows and then released them with a local rollback. A local
-	// transaction could read stale data if it inherits an earlier one's snapshot instead of taking its own.
+	// Reject the statement if it would get weaker isolation than the application may expect. There are two cases.
+	// First, if an earlier call in the hold locked rows and then released the locks by rolling back its local
+	// transaction, a write could cause a lost update. Second, a local transaction that inherits an earlier one's
+	// snapshot could read stale data.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}
@@ -184,8 +185,8 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 	return b.RequireIsolation(s.traits.Isolation)
 }
 
-// enter applies the savepoints and settings of the statement's transaction. If writer is not nil, the statement runs
-// inside that transaction's savepoint instead.
+// enter sets up the savepoints and settings of the statement's local transaction. If writer is not nil, enter instead
+// arranges for the statement to run inside writer's savepoint.
 func (s *Statement) enter(writer *Tx) (err error) {
 	b := s.branch
 	tx := s.tx
@@ -231,8 +232,8 @@ func (s *Statement) record() error {
 	s.noteInHistory()
 
 	if traits.Write {
-		// In a read-only transaction, a statement such as CALL may or may not really write. Take a baseline of the
-		// session's write counters, so that a write can be detected at commit.
+		// A statement such as CALL counts as a write but may only read, so it is allowed in a read-only transaction.
+		// Take a baseline of the session's write counters, so that an actual write can be detected at commit.
 		if tx.needsReadOnlyCheck() {
 			if err := b.BeforeRead(&tx.Writes); err != nil {
 				return err
@@ -246,10 +247,10 @@ func (s *Statement) record() error {
 		return nil
 	}
 
-	// The statement looks like a read, but may write through a stored function. BeforeRead takes a baseline so that
-	// such a write can be detected later. Normally each local transaction needs its own baseline. The request's
-	// baseline is enough for an autocommit statement that is allowed to write, provided that no other local transaction
-	// is open.
+	// The statement looks like a read, but may write through a stored function. BeforeRead takes a baseline of the
+	// write counters so that such a write can be detected later. Normally each local transaction needs its own
+	// baseline. An autocommit statement can share the request's baseline, unless it runs in read-only mode or another
+	// local transaction is open.
 	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone {
 		return b.BeforeRead(nil)
 	}
@@ -363,8 +364,8 @@ func (s *Statement) assessError() {
 	}
 }
 
-// WhenIdle calls f while the statement's connection is idle. It fails if the request accepts no more work, because a
-// held branch may already have passed to the next call.
+// WhenIdle calls f while the statement's connection is idle. It fails once the request has stopped accepting work,
+// because in a hold, the next call may already be using the connection.
 func (s *Statement) WhenIdle(f func() error) error {
 	return s.tx.scope.Turns.InTurn(context.Background(), func() error {
 		s.branch.CompleteStatement()

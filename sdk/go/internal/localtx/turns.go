@@ -34,7 +34,7 @@ type Turns struct {
 	ended  bool // second stage: work that was already admitted is rejected too
 }
 
-// NewTurns returns the Turns for a request in the given transaction. The request ends no later than ctx.
+// NewTurns returns the Turns for a request in the given transaction. The request accepts no more work once ctx is done.
 func NewTurns(ctx context.Context, id string, failures *wire.Failures) *Turns {
 	return &Turns{ctx: ctx, id: id, failures: failures, turn: make(chan struct{}, 1)}
 }
@@ -72,7 +72,7 @@ func (t *Turns) interruption() error {
 func (t *Turns) refusal(tooLate bool) error {
 	cause := t.ctx.Err()
 	if failure := t.failures.Failure(); failure != nil {
-		failure = failure.ForLaterWork() // omit a conflict's database error, or the handler might retry in vain
+		failure = failure.ForLaterWork() // after a conflict, keep the handler from retrying locally
 		if !tooLate {
 			return failure
 		}

@@ -20,8 +20,10 @@ import (
 // its branches open between calls, they belong to the hold, and the request only borrows them.
 
 // Branches contains a request's database transactions, one branch per pool. The exported methods are safe for
-// concurrent use. The request lock, which Turns.InTurn acquires, makes the request's statements run one at a time. It
-// must be held when calling an unexported method that accesses bs.list or bs.hold.
+// concurrent use.
+//
+// An unexported method that accesses bs.list or bs.hold requires the request lock. This is the lock that Turns.InTurn
+// acquires to make the request's statements run one at a time.
 type Branches struct {
 	scope     *localtx.Scope
 	effects   *Effects // the request's record of calls, callbacks and receipts
@@ -69,9 +71,9 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 		return b, b.MakeIdle()
 	}
 
-	// The run may already hold locks or connections if this is a service, if it has another branch, or if it has made a
-	// call (Exposed). Waiting for a connection could then deadlock, because the pool's current users may be waiting for
-	// this run. Setting MayBlockOthers limits the wait.
+	// Limit the wait for a connection (MayBlockOthers) if the run may already hold locks or other connections. The
+	// pool's current users could be waiting for those, which would be a deadlock. The risk exists if the request runs
+	// in a service, already has a branch, or has made a call (Exposed).
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
 	bs.usedPool = true
@@ -197,15 +199,16 @@ func (bs *Branches) prepare() error {
 		err := b.Prepare(ctx)
 		bs.effects.addOwnBranch(b.Branch)
 
-		// Roll back a failed branch without waiting for the others. In a serializable run, preparing branch B can wait
-		// for a concurrent run, which may in turn be waiting for our failed branch A. Keeping A open until B is
-		// prepared would then deadlock.
+		// If the prepare failed, roll back this branch without waiting for the others. Suppose that branch A of a
+		// serializable run fails while branch B is still preparing. B may be waiting for a concurrent run that is
+		// itself waiting for A, so keeping A open until B finishes would cause a deadlock.
 		if err != nil && bs.scope.Serializable {
 			b.Rollback(ctx)
 		}
 
-		// A service is now finished with the connection. A caller keeps it in order to commit the branch later: it
-		// might not get another one, because every connection in the pool could be waiting for this branch's locks.
+		// A service no longer needs the connection, but a caller keeps it to commit the branch later. If the caller
+		// released it, the pool could be exhausted by requests that are waiting for this branch's locks, leaving no
+		// connection for the commit.
 		if err == nil && bs.inService {
 			b.Release()
 		}
@@ -247,9 +250,9 @@ func (bs *Branches) leaveHold() {
 	bs.list = nil
 }
 
-// branchToPoll selects the branch whose outcome a service polls to decide which callbacks to run. Only a prepared
-// branch can be polled, so it prefers one that wrote. A read-only branch may be on a replica, which cannot prepare
-// transactions.
+// branchToPoll selects the branch that a service polls for the run's outcome, which determines the callbacks to run. It
+// prefers a branch that wrote, because only a prepared branch can be polled, and a read-only branch may be on a
+// replica, which cannot prepare transactions.
 func (bs *Branches) branchToPoll() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {

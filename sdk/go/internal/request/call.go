@@ -15,10 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file handles outgoing calls. Each call carries the run's signed header, and the service answers with a signed
-// header that accounts for its work. That header contains receipts for prepared branches, or tickets, which identify
-// branches that the service holds open for later calls. A successful response without the header fails the run, because
-// the service may have committed its work outside the transaction.
+// This file handles outgoing calls. Each call carries the run's signed header, and the service describes its work in a
+// signed response header. That header contains receipts if the service prepared its branches, or tickets if it holds
+// them open for later calls. (A ticket is a token that identifies a hold.) A successful response without the header
+// fails the run, because the service may have committed its work outside the transaction.
 
 // Calls sends a request's calls to other services, and collects their receipts and tickets. It is safe for concurrent
 // use.
@@ -75,8 +75,8 @@ func (c Call) Do(ctx context.Context) error {
 	return nil
 }
 
-// Undelivered reports that Do accepted a response but the application received an error, for example while reading the
-// body. The receipts argument is the response's Concordat-Receipts header, which identifies the response.
+// Undelivered tells the library that the application received an error after Do had accepted the response, for example
+// because the body was cut off. The receipts argument is the Concordat-Receipts header, which identifies the response.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	if r := From(ctx); r != nil {
 		r.Effects.setUndelivered(slices.Concat(c.Redirects, receipts), cause)
@@ -109,8 +109,10 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 
 	// Each request in a redirect chain is a separate call here, but the application sees only the last result. Suppose
 	// that a POST is redirected to a GET. When the redirect arrives, the adapter cannot tell whether the HTTP client
-	// will follow it, so it calls Undelivered for the POST. The GET, which lists the POST's response in c.Redirects,
-	// proves that the client did, so clear the undelivered mark. If the GET fails, the POST's work is discarded too.
+	// will follow it, so it marks the POST's response as undelivered.
+	//
+	// If the client does follow the redirect, the GET arrives here with that response in c.Redirects, and we clear the
+	// mark. If the GET then fails, the application sees a single failed call, so we discard the POST's work too.
 	cs.effects.setUndelivered(c.Redirects, nil)
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
@@ -227,8 +229,8 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	case response.Malformed:
 		return callResult{}, missingReceipt()
 	case !wire.Succeeded(status) && response.ReadOnly:
-		// The call failed, but the application may act on what it read, as after a 404. Keep the tickets, so that the
-		// next call continues in the same database transaction.
+		// The call failed, but the application may still act on the response, for example by creating a row after a
+		// 404. Keep the tickets, so that the next call continues in the same database transaction.
 		return callResult{tickets: response.Tickets, readOnly: true}, nil
 	case !wire.Succeeded(status): // the application sees a failure, so none of the call's work may commit
 		return callResult{}, nil
@@ -243,17 +245,18 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	return callResult{reply.Receipts[0], receipts, response.Tickets, response.ReadOnly}, nil
 }
 
-// secondCallAdvice suggests a remedy after a service found that the run had already used its database (ErrSecondCall).
-// It infers the cause from the call log if possible, and otherwise uses the service's explanation.
+// secondCallAdvice suggests a remedy for ErrSecondCall, which a service reports if the run has already used the
+// service's database in another branch. It infers the cause from the call log if possible, and otherwise falls back on
+// the service's explanation or on generic advice.
 func (cs *Calls) secondCallAdvice(participant string, response wire.Response) string {
 	own := wire.OwnWork{InCaller: !cs.inService, AskedToHold: cs.sender.Header.Hold, UsedPool: cs.usedPool()}
 	if advice := cs.Log.AdviceAfterSecondCall(participant, own); advice != "" {
 		return advice
 	}
 
-	// Prefer the service's explanation if the cause may be invisible from here: the run uses holds, which should have
-	// prevented the error, or the service is not a "leaf", meaning that it may have made calls of its own or used
-	// several pools.
+	// Prefer the service's explanation in two cases where the cause may not be visible to this process. One is that the
+	// run uses holds, which should have prevented the error. The other is that the service may have made calls of its
+	// own or used several pools (Leaf is false).
 	if serviceKnowsMore := cs.sender.Holding || !response.Leaf; serviceKnowsMore && response.Reason != "" {
 		return "A service reports: " + response.Reason
 	}
@@ -274,8 +277,9 @@ func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
 	return cs.writeAfterProtectedRead()
 }
 
-// ProtectedReads returns the participants that the run must no longer write to. The request or its calls read them at
-// an isolation level that prevents lost updates, but in database transactions that have since ended.
+// ProtectedReads returns the participants that the run must no longer write to. This request, or a service that it
+// called, read from them at an isolation level that prevents lost updates. That protection ended with the database
+// transaction that did the reading, so a later write could overwrite a concurrent update.
 func (cs *Calls) ProtectedReads() []string { return cs.sender.Reads.Participants() }
 
 // writeAfterProtectedRead returns a failure if the run has written to one of the participants in ProtectedReads.

@@ -21,8 +21,9 @@ func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false)
 // AfterRollback registers f to run if either the run or an enclosing local transaction rolls back.
 func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true) }
 
-// addCallback registers f and records the current goroutine. When a local transaction rolls back, Effects.RollBack can
-// be sure that f belongs to it only if the same goroutine began the transaction.
+// addCallback registers f and records the current goroutine. If a local transaction later rolls back, Effects.RollBack
+// must decide whether f was registered inside it. That is certain only if the same goroutine both began the transaction
+// and registered f.
 func (es *Effects) addCallback(f func(), onRollback bool) error {
 	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
 }

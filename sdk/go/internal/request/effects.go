@@ -41,8 +41,8 @@ type Summary struct {
 	Payloads []wire.Payload // the payloads added with AddBranch
 
 	// Exposed means that the request has called a service or sent a prepare, so the run may have branches that this
-	// process cannot roll back. A caller that abandons such a run must tell the cluster, so that the agents roll back
-	// those branches without waiting for the timeout.
+	// process cannot roll back. If the caller abandons the run, it must tell the cluster, so that the agents roll back
+	// those branches without waiting for the run to time out.
 	Exposed bool
 
 	// OnePhase is the outcome of a one-phase commit, or the zero value if none was attempted.
@@ -114,9 +114,10 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	// A failed one-phase commit leaves nothing to roll back, but it also sets Exposed, so that the caller notifies the
-	// cluster. After a restart or failover, a database refuses all branches until the leader has checked it for lost
-	// commits, and the notification prompts that check.
+	// Set Exposed after a failed one-phase commit too, so that the caller notifies the cluster even though there is
+	// nothing to roll back. The commit may have failed because the database restarted or failed over. In that case, the
+	// database refuses all branches until the leader has checked it for lost commits, and the notification prompts that
+	// check.
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
@@ -152,9 +153,9 @@ func (es *Effects) RollBack(from int, goroutine string) {
 	defer es.mu.Unlock()
 
 	for _, e := range es.list[from:] {
-		// A callback from another goroutine may belong to this transaction or to unrelated concurrent work. Running it
-		// could announce a change that was undone, and discarding it could leave a committed change unannounced.
-		// Neither is safe, so the request must not succeed.
+		// A callback registered by another goroutine may belong to this transaction or to unrelated concurrent work.
+		// Suppose that it sends a notification. Running it could announce a change that was undone, and discarding it
+		// could leave a committed change unannounced. Neither is safe, so the request must not succeed.
 		if e.callback != nil && !e.rolledBack && e.goroutine != goroutine {
 			es.failures.ForbidSuccess(localtx.Overlap("one was rolled back after another goroutine had called AfterCommit or AfterRollback"))
 		}
@@ -192,8 +193,8 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 	return hadWork
 }
 
-// setUndelivered records that one or more responses never reached the application, which received an error (cause)
-// instead. The responses are identified by their Concordat-Receipts headers. A nil cause clears an earlier error.
+// setUndelivered marks responses as undelivered, meaning that the application received an error instead. The responses
+// are identified by their Concordat-Receipts headers, and cause is the error. A nil cause clears the mark.
 func (es *Effects) setUndelivered(headers []string, cause error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()

@@ -11,10 +11,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file ends a request. When the handler or transaction function succeeds, the library first checks that a commit
-// would match what the application saw: for example, no call may still be in progress. It then prepares any holds that
-// the request began in other services, followed by the request's own branches. If a check fails, the work is rolled
-// back.
+// This file ends a request. When the handler or transaction function succeeds, the library first checks that committing
+// is safe; for example, all of the request's calls must have finished. It then prepares any holds that the request
+// began in other services, followed by the request's own branches. If a check fails, the work is rolled back.
 
 // MaxReceipts is the maximum number of branches in a run.
 const MaxReceipts = 64
@@ -52,8 +51,8 @@ func (r *Request) finish(keep func() error) error {
 func (r *Request) check() error {
 	lost := r.Branches.endWork() // not nil if a branch is unusable, for example after losing its connection
 
-	// Check for calls in progress first. Otherwise, a call could fail and finish between the checks, and neither the
-	// call nor its failure would be seen.
+	// Check for calls in progress before checking for failures. In the opposite order, a call could fail and finish
+	// between the two checks, and neither the call nor its failure would be seen.
 	callInProgress := r.Calls.inProgress.Load() > 0
 	unnoticed := r.Effects.unnoticedCall() // not nil if a call returned an error although its work would commit
 
@@ -95,8 +94,9 @@ func (r *Request) checkBranchCount() error {
 }
 
 // mayCommitInOnePhase reports whether the caller allows a one-phase commit, and the run consists of a single branch
-// with no calls or payloads (rule L16). Summary.Exposed is true if the request has made a call. Serializable runs never
-// qualify, because only a prepared branch can be checked for serializability across databases.
+// with no calls or payloads (rule L16 in docs/design/libraries/caller.md). Summary.Exposed is true if the request has
+// made a call. Serializable runs never qualify, because only a prepared branch can be checked for serializability
+// across databases.
 func (r *Request) mayCommitInOnePhase() bool {
 	sum := r.Effects.Summary()
 	return r.config.OnePhase && !r.IsSerializable() && len(r.Branches.list) == 1 && !sum.Exposed && len(sum.Payloads) == 0
@@ -116,7 +116,7 @@ func (r *Request) prepare() error {
 	}
 
 	// To run its callbacks, a service polls one branch for the outcome. Watched ensures that this branch is prepared
-	// and writes a marker, even if it only read.
+	// and writes a marker, even if it made no changes.
 	if r.config.inService() && r.Effects.hasCallbacks() {
 		r.Branches.branchToPoll().Watched = true
 	}
@@ -125,8 +125,8 @@ func (r *Request) prepare() error {
 	}
 
 	// If a service read from a database and another branch of the run wrote to it, the database saw two transactions
-	// and could not detect a lost update. The library checks for this after each call. Check again now that the
-	// request's own receipts show where it wrote.
+	// and could not detect a lost update. The library looks for such a read and write after each call. Check again now,
+	// because the new receipts show which databases this request itself wrote to.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}
@@ -167,7 +167,7 @@ func (r *Request) Close() {
 	}
 
 	// When a request succeeds, its callbacks are removed from Effects to await the outcome. Any that are still here
-	// belong to work that cannot commit, so treat the outcome as a rollback.
+	// belong to work that will never commit, so treat the outcome as a rollback.
 	if r.config.inService() {
 		rolledBack(r.ID, r.Effects.TakeCallbacks())
 	}

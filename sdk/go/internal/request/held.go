@@ -74,7 +74,7 @@ func (in *Incoming) keepCall() error {
 // keepFailedCall undoes the writes of a failed request, but keeps its database transactions open in the hold.
 //
 // For example, a GET returns 404, and the caller reacts with a POST that creates the row. The POST relies on what the
-// GET read, and the database can isolate the two from concurrent changes only if they share a transaction.
+// GET read, and the database can isolate the two requests from concurrent changes only if they share a transaction.
 func (in *Incoming) keepFailedCall() error {
 	r := in.request
 	for _, b := range r.Branches.list {
@@ -91,12 +91,12 @@ func (in *Incoming) keepFailedCall() error {
 		return r.Failures.Fail(branch.LostConnection(branch.Final(err)))
 	}
 
-	// If the failed handler called services that wrote, those writes must not commit, so return none of the services'
-	// tickets. Even the ticket of a read-only call is unsafe, because a ticket also covers all earlier calls to the
-	// same service, which may have written.
+	// If the failed handler called services that wrote, those writes must not commit, so omit all of the called
+	// services' tickets from the response. Even the ticket of a read-only call is unsafe, because a ticket also covers
+	// all earlier calls to the same service, which may have written.
 	if r.Effects.callsHaveWritten() {
-		// Discarding the tickets also leaves those services' reads unchecked, so our response must not confirm that
-		// this request is serializable.
+		// Without their tickets, those services' branches will not be prepared, so their reads cannot be checked for
+		// serializability. Our response therefore must not be marked as serializable.
 		r.Calls.unconfirmed.Store(true)
 
 		// Clear the tickets, and roll back the holds that this request began. Each service replies with the databases
@@ -116,8 +116,8 @@ func (in *Incoming) keepFailedCall() error {
 }
 
 // addStep records the request as a step of its hold, and unlocks the hold. The request's callbacks, and the holds that
-// it began in other services, stay with the step until the hold ends. The tickets for the response are stored in
-// in.kept.
+// it began in other services, stay with the step until the hold ends. The tickets for the response are stored in the
+// kept field.
 func (in *Incoming) addStep(readOnly bool) error {
 	r := in.request
 	if err := r.Branches.hold.EndCall(); err != nil {

@@ -57,9 +57,10 @@ func (in *Incoming) shouldWork() bool {
 	return in.route.Incoming == Require || slices.Contains(writingMethods, in.method)
 }
 
-// expectWork reports whether a request that was expected to write succeeded without using a wrapped pool or making a
-// call. That can be legitimate, for example after a cache hit. If the process has wrapped nothing at all, however, it
-// is misconfigured, and expectWork prevents the request from succeeding. Call it before respond.
+// expectWork checks a request that is expected to write. It returns true if the handler succeeded without using a
+// wrapped pool or making a call. That can be legitimate, for example after a cache hit. If the process has wrapped
+// nothing at all, however, it is misconfigured, and expectWork prevents the request from succeeding. Call it before
+// respond.
 func (in *Incoming) expectWork(status int) (missing bool) {
 	r := in.request
 	if !wire.Succeeded(status) || wire.Moved(status) {
@@ -97,11 +98,11 @@ func (in *Incoming) warnOfNoWork() {
 		in.method, in.path, in.request.ID)
 }
 
-// Withdraw rolls back the work that Finish prepared or held, for frameworks that reveal a handler's error only after
-// Finish. status is the status that the framework is actually going to send.
+// Withdraw rolls back the work that Finish prepared or held. It is needed for frameworks that report a handler's error
+// only after Finish has been called. The argument is the HTTP status that the framework is actually going to send.
 //
-// An error status tells the caller that the work was undone, so the run can continue. A successful status would hide
-// the rollback, so the whole run fails, unless there was nothing to undo.
+// An error status tells the caller that the work was undone, so the run can continue. A success status would hide the
+// rollback, so the whole run fails, unless there was nothing to undo.
 func (in *Incoming) Withdraw(status int) Answer {
 	if status >= http.StatusBadRequest || in.wasReadOnly() {
 		return Answer{Status: status, Receipts: in.withdraw(in.failure)}

@@ -42,7 +42,7 @@ type Request struct {
 	scope    *localtx.Scope // the part of the request that packages branch, localtx and hold use
 	deadline deadline
 	cancel   func()      // cancels the request's context
-	unwatch  func() bool // stops the automatic rollback that follows the cancellation of the context
+	unwatch  func() bool // prevents cancellation of the context from triggering a rollback
 }
 
 // Start begins a request. Close the request when its work is done.
@@ -93,13 +93,14 @@ func (c Config) inService() bool { return c.Incoming != nil }
 // databases that were read, so that the caller's library can reject writes to them.
 //
 // No write can follow if the run has failed, or if this request only ends a hold (Run.End). A serializable run needs no
-// list either, because it commits only if all its branches are prepared, including read-only ones, so its reads stay
-// protected.
+// list either, because its reads stay protected: it commits only if all its branches are prepared, including the
+// read-only ones.
 func (r *Request) writeMayFollow() bool {
 	return r.config.inService() && r.config.Run.End == "" && !r.Failures.RunHasFailed() && !r.IsSerializable()
 }
 
-// Context returns the context for the application's work. It ends at the timeout, and when the request is closed.
+// Context returns the context for the application's work. The context is cancelled when the request times out or is
+// closed.
 func (r *Request) Context() context.Context { return r.scope.Ctx }
 
 // Remaining returns the time until the timeout.

@@ -10,8 +10,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// When a handler returns, the service ends its work and describes the result in the signed Concordat-Receipts header.
-// There are four possible results:
+// When a handler returns, the library ends the request and describes the result in the signed Concordat-Receipts
+// header. There are four possible results:
 //
 //   - The handler succeeded, and its branches are prepared. The header lists their receipts.
 //   - The branches stay open in a hold for the run's next call. They have no receipts yet, so the header lists tickets,
@@ -29,7 +29,7 @@ type keptCall struct {
 }
 
 // respond ends a service's request and returns the value of the receipts header. If the handler succeeded but its work
-// cannot commit, it also returns the error that must replace the response.
+// cannot commit, respond also returns an error, which must be sent instead of the handler's response.
 func (in *Incoming) respond(status int) (string, error) {
 	r := in.request
 	r.Failures.HandlerReturned()
@@ -50,8 +50,8 @@ func (in *Incoming) respond(status int) (string, error) {
 			"final URL, or turn off redirects in that client and add the adapter described in docs/guides/java.md#redirects", nil))
 	}
 
-	// If the final checks pass, finish calls keep. That normally prepares the branches, but if the run uses holds, it
-	// leaves them open for the next call.
+	// If the final checks pass, finish calls the keep function to preserve the work. Normally this means preparing the
+	// branches. If the run uses holds, they are left open for the next call instead.
 	keep := in.prepareAndWatch
 	if r.Calls.sender.Holding {
 		keep = in.keepCall
@@ -74,8 +74,9 @@ func (in *Incoming) respond(status int) (string, error) {
 // there was nothing to commit.
 func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failures.Failure() == nil }
 
-// prepareHold handles the caller's final request in a hold, which runs no handler. It prepares the work of all earlier
-// calls, and returns the same results as respond.
+// prepareHold handles the request that a caller sends at the end of a run to prepare its hold. No handler runs for this
+// request. prepareHold prepares the work of all earlier calls, and its return values have the same meaning as
+// respond's.
 func (in *Incoming) prepareHold() (string, error) {
 	r := in.request
 	err := r.finish(func() error {
@@ -83,18 +84,18 @@ func (in *Incoming) prepareHold() (string, error) {
 		return in.prepareAndWatch()
 	})
 	if err != nil {
-		// Fail the whole run. The caller saw these calls succeed, so it must not continue without their work.
+		// Fail the whole run. The caller saw the earlier calls succeed, so it must not continue without their work.
 		f := cmp.Or(r.Failures.Failure(), wire.RollbackOnly("the work of this transaction's calls could not be prepared", err))
 		return in.failedResponse(f), f
 	}
 
-	// These tickets tell the caller that this hold, and the holds that it began in other services, are prepared.
+	// These tickets tell the caller that this hold is prepared, as are any holds in the services that we called.
 	in.kept.tickets = r.Calls.remotes.Returned()
 	return in.successResponse(), nil
 }
 
 // prepareAndWatch prepares the request's branches. If there are AfterCommit or AfterRollback callbacks, it also starts
-// a goroutine that polls the database for the outcome and then runs them.
+// a goroutine that polls the database for the outcome and then runs the appropriate callbacks.
 func (in *Incoming) prepareAndWatch() error {
 	r := in.request
 	if err := r.prepare(); err != nil {
@@ -121,14 +122,14 @@ func (in *Incoming) endFailed(status int) {
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
 
-	// Record whether the request was read-only, which cannot be determined after the rollback. This can cost a query,
-	// so do it only for status 500. Adapters pass that status if the handler failed but the framework may still report
-	// success (see wasReadOnly).
+	// Record whether the request was read-only, because that cannot be determined after the rollback. The answer is
+	// needed only if the framework might report success despite the handler's failure (see wasReadOnly). Adapters pass
+	// status 500 in that case. The check can cost a query, so skip it for any other status.
 	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
 
 	// In a hold, undo the writes but keep the database transaction open, because the caller may act on what this call
 	// read, for example after a 404. If there is no hold, or if the writes cannot be undone separately, roll back the
-	// whole transaction.
+	// request's branches.
 	if r.Branches.hold == nil || in.keepFailedCall() != nil {
 		r.rollback()
 	}
@@ -185,8 +186,8 @@ func (in *Incoming) successResponse() string {
 // failedResponse returns the signed header for a request whose writes were rolled back. f is the failure of the run, or
 // nil if only this call failed.
 func (in *Incoming) failedResponse(f *wire.Failure) string {
-	// To detect lost updates, the caller needs the list of databases that the request read (see sign). If a branch was
-	// rolled back without completing that list, Reads.Failure returns a failure for the run.
+	// To prevent lost updates, the caller needs to know which databases the request read (see sign). If a branch ended
+	// without reporting its reads, that list may be incomplete, so Reads.Failure returns a failure for the whole run.
 	switch f := cmp.Or(f, in.request.scope.Reads.Failure()); {
 	case f != nil:
 		return in.sign(f.Response())
@@ -206,7 +207,7 @@ func (in *Incoming) sign(response wire.Response) string {
 
 	// The remaining fields only improve the caller's error messages and reports. For example, Leaf means that the
 	// service made no calls and used at most one pool. If calls to two leaf services open branches in the same
-	// database, the caller can report that those services share it.
+	// database, the caller can conclude that the services themselves share that database.
 	response.Unavailable = r.Failures.Unavailable()
 	response.Service = in.service
 	response.Leaf = len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()

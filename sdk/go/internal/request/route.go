@@ -69,7 +69,7 @@ type routeEntry struct {
 	warned sync.Map // the warnings already logged for this route; see Incoming.isFirstWarning
 }
 
-// ambiguousPath is the route for paths that routers interpret differently. It refuses transactions.
+// ambiguousPath is the route for paths whose meaning varies from one router to another. It refuses transactions.
 var ambiguousPath = &routeEntry{}
 
 // whyNot returns the error that explains why the route refuses transactions.
@@ -120,8 +120,9 @@ func newRouter(config ServiceConfig) (*router, error) {
 }
 
 // route finds the options for a request. The application's router may interpret an unusual path differently than this
-// one does. A caller could exploit that to run an unlisted route in a transaction, or to call a Require route without
-// one. The transaction is therefore refused if two interpretations of the path lead to different options.
+// one does. A caller could exploit that to run an unlisted route in a transaction, or to call a route that requires a
+// transaction without one. The transaction is therefore refused if two interpretations of the path lead to different
+// options.
 func (s *router) route(method, escapedPath string, inTransaction bool) *routeEntry {
 	// Some routers, such as gin, treat %2F as a slash, and only some resolve "." and "..".
 	decoded, _ := url.PathUnescape(escapedPath)

@@ -14,8 +14,9 @@ import (
 )
 
 // This file is the entry point for a service's incoming requests. Join verifies the signed transaction header, checks
-// that the route accepts transactions, and starts a Request for the handler. It answers some requests itself: calls
-// whose hold is in another replica, and the OPTIONS requests with which a caller prepares or rolls back a hold.
+// that the route accepts transactions, and starts a Request for the handler. It answers two kinds of request without
+// running the handler: calls whose hold is in another replica, and the OPTIONS requests with which a caller prepares or
+// rolls back a hold.
 
 // ServiceConfig configures a Service. See concordat.ServiceConfig for the fields.
 type ServiceConfig struct {
@@ -116,8 +117,8 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 		return Ordinary(ctx), nil, nil // mark the context, so that wrapped pools accept it without a transaction
 	}
 
-	// run.End is empty for an application's call. It is Prepare or Drop (roll back) in the library's own request to end
-	// a hold, which runs no handler.
+	// run.End is empty for an application's call. When the caller's library ends a hold, it sends a request with End
+	// set to Prepare or Drop (roll back). No handler runs for that request.
 	run, signed, err := s.keys.Verify(method, transaction, time.Now())
 	if err == nil && run.Serializable && run.End == "" {
 		err = route.checkSerializable(method, path)

@@ -10,10 +10,12 @@ import (
 
 // A run fails with ErrSecondCall if it uses one database in two separate database transactions. The remedy depends on
 // the cause: the application called one service twice, two services share the database, or a proxy repeated a call. The
-// service that detects the problem cannot tell these apart, but the sender often can, from the log of calls kept here.
+// service that detects the problem cannot tell these apart, but the calling process often can, by examining the log of
+// calls that this file maintains.
 
-// A CallLog records a request's outgoing calls, for rollback reports (L14) and for the advice in second-call errors
-// (L3). It is purely diagnostic, and never affects the outcome. It is safe for concurrent use.
+// A CallLog records a request's outgoing calls, so that the library can list them in rollback reports and suggest a
+// remedy for ErrSecondCall (rules L14 and L3 in docs/design/libraries). It is purely diagnostic, and never affects the
+// outcome. It is safe for concurrent use.
 type CallLog struct {
 	mu    sync.Mutex
 	calls []LoggedCall
@@ -68,8 +70,8 @@ func (c LoggedCall) lostResponse() bool {
 }
 
 // mayHideBranch reports whether the call may have left a branch in a database that its response does not name. That is
-// possible if the service made calls of its own or used several pools (it is not a Leaf), or if it keeps a branch open
-// in a hold, since a hold's ticket names no database.
+// possible if the service made calls of its own or used several pools (Response.Leaf is false). It is also possible if
+// the service keeps a branch open in a hold, since a hold's ticket names no database.
 func (c LoggedCall) mayHideBranch() bool { return !c.response.Leaf || len(c.response.Tickets) > 0 }
 
 // users returns the calls whose responses show that they wrote to or read from the participant.
@@ -89,7 +91,8 @@ type OwnWork struct {
 	UsedPool    bool // the request has used a database itself
 }
 
-// AdviceAfterSecondCall returns advice for a reported second-call failure, or "" if the log does not reveal its cause.
+// AdviceAfterSecondCall returns the remedy for an ErrSecondCall that a service reported, or "" if the log does not
+// reveal the cause.
 func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string {
 	calls := l.Calls()
 	i := slices.IndexFunc(calls, func(c LoggedCall) bool { return c.response.Value == "failed second-call "+participant })
@@ -107,12 +110,12 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 		return adviceForPair(earlier[0].response, second.response)
 	}
 
-	// No response accounts for the first branch. If an earlier call to the same host lost its response, that call
-	// probably created it.
+	// The failed call found an existing branch in the database, but no response mentions that branch. If the response
+	// to an earlier call to the same host was lost, that call probably created the branch.
 	repeatsLostCall := slices.ContainsFunc(others, func(c LoggedCall) bool { return c.host == second.host && c.lostResponse() })
 
 	// Otherwise, reason by elimination, which works only if this log covers the whole run. If neither our own
-	// statements nor another call could have created the first branch, a proxy must have sent this call twice.
+	// statements nor another call could have created the existing branch, a proxy must have sent the failed call twice.
 	seesWholeRun := own.InCaller && second.response.Leaf && !slices.ContainsFunc(others, LoggedCall.inProgress)
 	switch {
 	case repeatsLostCall:
@@ -125,11 +128,11 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 	return adviceRepeated
 }
 
-// AdviceAfterProtectedRead returns the remedy for a run that read the participant in one database transaction and wrote
-// to it in another, which risks a lost update.
+// AdviceAfterProtectedRead returns the remedy for a run that read from the participant in one database transaction and
+// wrote to it in another, which risks a lost update.
 func (l *CallLog) AdviceAfterProtectedRead(participant string) string {
 	calls := users(l.Calls(), participant)
-	if len(calls) < 2 { // the request itself has read or written
+	if len(calls) < 2 { // the read or the write was made by this request, not by a call
 		return AdviceSameDatabase
 	}
 	return adviceForPair(calls[0].response, calls[len(calls)-1].response)

@@ -10,7 +10,8 @@ import (
 // there. The kind of failure determines whether the caller retries. If a request fails in several ways, a permanent
 // failure takes precedence over a conflict, since a retry would not help.
 
-// kinds lists the kinds of failure in increasing precedence, and words contains their names in headers.
+// kinds lists the kinds of failure in increasing order of precedence. words lists the corresponding names used in
+// headers.
 var (
 	kinds = []error{ErrConflict, ErrSecondCall, ErrMissingReceipt, ErrRollbackOnly}
 	words = []string{"conflict", "second-call", "missing-receipt", "rollback-only"}
@@ -39,8 +40,8 @@ type Failure struct {
 	Cause    error // may be nil
 
 	// At names the participant in which the failure occurred. If the name was not configured, the pool may have to
-	// query it, which is possible only after the failed branch has rolled back. In that case At is empty, and Pool
-	// supplies the name later.
+	// fetch it from the database, which is possible only after the failed branch has rolled back. In that case At is
+	// empty, and Pool supplies the name later.
 	At   string
 	Pool interface{ ParticipantName() string }
 }

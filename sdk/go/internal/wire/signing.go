@@ -16,9 +16,9 @@ import (
 	"time"
 )
 
-// A service that joins a transaction keeps locks on its caller's behalf, and the caller commits whichever receipts come
-// back. Both directions must therefore be authenticated. This file signs and verifies the request and response headers
-// with HMAC-SHA256, using keys that callers and services share.
+// A service that joins a transaction holds locks on its caller's behalf, and the caller commits the branches named in
+// the service's response. Requests and responses must therefore both be authenticated. This file signs and verifies
+// their headers with HMAC-SHA256, using keys that callers and services share.
 
 // The names of the headers.
 const (
@@ -88,8 +88,9 @@ type Run struct {
 	LockTimeout time.Duration
 	Expires     time.Time // when the run ends, according to the caller's clock
 
-	// NoRedirect means that the sender's HTTP client might follow a redirect without showing its receipts to the
-	// library, so the service must not respond with a redirect. The Go library obeys this flag, but never sets it.
+	// NoRedirect means that the service must not respond with a redirect. The sender's HTTP client might follow it
+	// automatically, and the sender would then miss the receipts in the redirect response. The Go library obeys this
+	// flag, but never sets it.
 	NoRedirect bool
 
 	Serializable bool // the caller requested serializability across databases; see docs/design/serializable.md
@@ -102,8 +103,8 @@ type Run struct {
 // Name returns ID:RUN.
 func (r Run) Name() string { return r.ID + ":" + r.Run }
 
-// Signed is a request header with a valid signature. Response signatures are derived from it, so a response cannot be
-// replayed for a different request.
+// Signed is a request header with a valid signature. The response's signature covers the request's signature, so a
+// response cannot be replayed for a different request.
 type Signed struct {
 	Method, Value  string
 	key, signature string
@@ -128,9 +129,9 @@ func (keys Keys) Sign(method string, run Run) Signed {
 	return Signed{method, text + ";sig=" + signature, keys[0], signature}
 }
 
-// requestMessage returns the text to sign. It includes the method, because a gateway may copy the headers of a POST
-// into a GET request for an authentication service, and that request must not join the transaction. It omits the URL
-// and the body, because gateways rewrite them.
+// requestMessage returns the text to sign. The text includes the method, because a gateway may copy the headers of a
+// POST into a GET that it sends to an authentication service, and the GET must not join the transaction. The URL and
+// the body are not signed, because gateways rewrite them.
 func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
 
 // Verify verifies and parses a request header. Its error messages are sent to a client that may be untrusted, so they
@@ -243,8 +244,8 @@ func Millis(d time.Duration) string {
 	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
 }
 
-// WithoutRun returns a copy of the headers with the Concordat headers removed. A handler that acts as a proxy may have
-// copied them from its incoming request.
+// WithoutRun returns a copy of an outgoing request's headers, minus the Concordat headers. Those can be present if a
+// handler acts as a proxy and forwards the headers that it received.
 func WithoutRun(headers http.Header) http.Header {
 	if headers == nil {
 		return http.Header{}

@@ -114,8 +114,8 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       latest = { method, url: url.href, headers };
 
       // `url` already includes the base URL and the parameters. `endsHold` marks the library's own OPTIONS request,
-      // which ends a transaction that the service has kept open. It is sent after the call has returned, so the call's
-      // timeout and hooks do not apply.
+      // which ends a transaction that the service has kept open. That request is sent after the call has returned, so
+      // the call's timeout and hooks do not apply.
       const changes: AxiosRequestConfig = {
         ...latest,
         ...(endsHold && { cancelToken: undefined, timeout: 0, onDownloadProgress: undefined }),
@@ -136,8 +136,9 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
         return responseOf({ response: await send(bare, config, changes) });
       } catch (thrown) {
         // axios throws for an unwanted status such as 404, but the library needs to see that response, so keep the
-        // error for `settle`. Rethrow if there is no response, or if axios failed despite an acceptable status, as when
-        // the body is cut off. In those cases the application sees an error, so the call's writes must not commit.
+        // error for `settle`. Rethrow if there is no response, or if axios failed despite an acceptable status, for
+        // example because the body was truncated. In those two cases the application believes that the call failed, so
+        // its writes must not commit.
         const error = thrown as AxiosError | undefined;
         if (
           !error?.response ||

@@ -17,7 +17,7 @@ import { watchBody } from "./nodehttp/body.js";
 type Input = string | URL | Request;
 
 const MAX_REDIRECTS = 20;
-/** The key under which a Response keeps its Request from being garbage-collected. */
+/** The property through which a Response references its Request, so that the Request is not garbage-collected. */
 const REQUEST = Symbol("request");
 
 /**
@@ -71,12 +71,13 @@ function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
     url: new URL(request.url),
     headers: Object.fromEntries(request.headers),
     signal: request.signal,
-    // Tracers subscribe to this channel and append `traceparent`. A second value would make that header invalid.
+    // Tracers subscribe to this channel in order to append a `traceparent` header. The library must not add its own as
+    // well, because two values would make the header invalid.
     propagatesTrace: hasSubscribers("undici:request:create"),
 
     async send({ method, url, headers, withBody, signal, closeConnection, endsHold }) {
       // The body may be sent several times: by the library, and by fetch itself, which resends once after status 421.
-      // Unlike a stream, a Blob allows that.
+      // Store it in a Blob, because a stream can be read only once.
       if (request.body) content ??= request.blob();
 
       const response = await send(url, {

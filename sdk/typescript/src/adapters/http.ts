@@ -24,7 +24,7 @@ import { listenForWorkers, passToWorker } from "./nodehttp/workers.js";
 const INCOMING = Symbol.for("concordat.incoming");
 type Message = IncomingMessage & { [INCOMING]?: IncomingRequest };
 
-/** The Service that first received each request. A router that rewrites URLs may pass a request through it twice. */
+/** The Service that first received each request. A request may reach `serve` again after a router rewrites its URL. */
 const services = new WeakMap<IncomingRequest, Service>();
 
 /** Returns the IncomingRequest that `serve` created for `req`, for example to report an exception with `fail`. */
@@ -56,7 +56,8 @@ export async function serve(
   // A request can get here twice, for example after a router has rewritten its URL.
   const begun = incomingOf(req);
 
-  // Another Service has already admitted the request, so this one's routes and keys cannot be enforced.
+  // Fail if another Service has already admitted the request, because it is too late to enforce this Service's route
+  // options and signing keys.
   if (begun?.joined && services.get(begun) !== service) {
     begun.run(setRollbackOnly);
     const body = "the Concordat middleware is installed twice; keep one, and list all routes in its routes option\n";
@@ -73,7 +74,8 @@ export async function serve(
   }
 
   try {
-    // On an ordinary request's second pass, keep its context: middleware may have started a transaction since.
+    // If an ordinary request gets here a second time, keep its current async context, because middleware may have
+    // started a transaction in the meantime.
     await (begun && !begun.joined ? handler() : incoming.run(handler));
   } catch (error) {
     incoming.fail();
@@ -128,7 +130,10 @@ function attach(incoming: IncomingRequest, req: Message, res: ServerResponse): v
   if (incoming.holder) listenForWorkers(req, incoming.holder);
 }
 
-/** Removes the header. If a handler forwarded it, the next service would prepare work that is never committed. */
+/**
+ * Removes the transaction header. If a handler forwarded it, the next service would prepare work that is never
+ * committed.
+ */
 function hideHeader(req: IncomingMessage): void {
   if (req.headers[TRANSACTION_HEADER] === undefined) return;
 

@@ -71,7 +71,9 @@ function followTransactions(manager: EntityManager): EntityManager {
   return manager;
 }
 
-/** Bypasses the query cache in a run, which must read its own writes without exposing them to other requests. */
+/**
+ * Bypasses the query cache in a run, because the run must read its own writes without exposing them to other requests.
+ */
 function bypassCache({ queryResultCache: cache }: DataSource): void {
   if (!cache) return;
   const get = cache.getFromCache.bind(cache);
@@ -114,8 +116,8 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
 
 /**
  * Fires a deferred event on the original query runner, which subscribers use to identify the transaction and to run
- * queries. That runner no longer has the branch's connection and is usually released, so it borrows a new runner's
- * connection during the event.
+ * queries. That runner no longer has the branch's connection and has usually been released, so it borrows a new
+ * runner's connection during the event.
  */
 async function broadcastLater(
   dataSource: DataSource,

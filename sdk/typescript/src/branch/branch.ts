@@ -59,8 +59,8 @@ export class Branch implements BranchState {
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   qualifier = "";
   /**
-   * A service with afterCommit callbacks polls the database for the branch's outcome. This is the Unix time, in
-   * milliseconds, until which the database must remember that outcome, or 0 if the service does not poll.
+   * The Unix time, in milliseconds, until which the database must remember the branch's outcome. A service polls for
+   * the outcome in order to run its afterCommit callbacks. The value is 0 if the service does not poll.
    */
   watchedUntil = 0;
   /** Whether the prepare has been sent, even if it then failed. */
@@ -95,17 +95,20 @@ export class Branch implements BranchState {
   mayHaveRead = false;
   /** The number of statements that looked like writes, across all calls. */
   writeStatements = 0;
-  /** A statement of the current request failed, wrote, or looked like a write. */
+  /** A statement in the current request failed, wrote, or looked like a write. */
   seemsWritten = false;
   /**
-   * The current request set its own lock timeout, so a lock timeout error is left to the application and does not fail
-   * the run.
+   * Whether the current request set its own lock timeout. If so, the application handles lock timeout errors itself,
+   * and they do not fail the run.
    */
   ownLockTimeout = false;
   /** The session may have leftover state, such as a role, that the connection's next user must not inherit. */
   dirtySession = false;
 
-  /** An earlier local transaction or call chose the isolation level, which may be weaker than the session's default. */
+  /**
+   * Whether an earlier local transaction or call chose the isolation level. If so, the level may be weaker than the
+   * session's default.
+   */
   #isolationIsLocal = false;
   /** The library's statements that are queued to be sent before the next query. */
   #deferred: string[] = [];
@@ -147,7 +150,8 @@ export class Branch implements BranchState {
   }
 
   /**
-   * Updates `seemsWritten` with writes made by the application's stored functions, which only the database can detect.
+   * Asks the database whether the current call has written, and updates `seemsWritten`. The SQL text alone does not
+   * reveal writes made by stored functions.
    */
   async noteHiddenWrites(): Promise<void> {
     if (this.state === "running") this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
@@ -195,10 +199,12 @@ export class Branch implements BranchState {
    * Decides whether a successful branch's connection may return to the pool, or must be closed because of leftover
    * session state such as a role.
    *
-   * If the application ran SET ROLE and later released its connection, it is trusted to have reset the role, as with
-   * any pool. `hasChangedState` means that the application changed the session but never released the connection, and
-   * now has no chance to clean up. In a held branch, any change rules out reuse, because rolling back a call may have
-   * undone the application's cleanup.
+   * As with any pool, an application that runs SET ROLE is trusted to reset the role before it releases the connection.
+   * `hasChangedState` is true if the application changed the session and never released the connection. The change may
+   * then still be in effect, so the connection must be closed.
+   *
+   * A held branch's connection is closed after any session change, because rolling back a call may have undone the
+   * statement that reset the session.
    */
   noteEndOfWork(hasChangedState: boolean): void {
     if (!this.held) this.dirtySession = hasChangedState;
@@ -269,7 +275,10 @@ export class Branch implements BranchState {
     return step().finally(() => clearTimeout(timer));
   }
 
-  /** Runs a query on the connection. Rejects if the connection is closed, because the driver might never respond. */
+  /**
+   * Runs a query on the connection. If the connection closes, this rejects without waiting for the driver, which might
+   * leave the query pending forever.
+   */
   send<T>(query: (connection: EventEmitter) => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       if (!this.connection) throw this.lost;
@@ -313,9 +322,9 @@ export class Branch implements BranchState {
     try {
       return await this.#sendAll(all);
     } catch (error) {
-      // A PostgreSQL database can list settings that the library must save and restore. If it does, begin_branch fails
-      // unless remember_settings was called first. The library discovers this requirement from the first such failure
-      // on a pool, and resends the batch with that call added.
+      // In PostgreSQL, an administrator can list settings that the library must save and restore. If any are listed,
+      // begin_branch fails unless remember_settings was called first. The library learns of the list only from this
+      // error, so resend the batch with the missing call added.
       const corrected = this.protocol.beginAgain?.(error, all);
       if (!corrected) throw error;
       return this.#sendAll(corrected);

@@ -47,7 +47,7 @@ export interface Dialect {
    * no row if any of them is unavailable.
    */
   readonly selectWriteCounters?: string;
-  /** Returns SQL that stops a branch's statement, which would otherwise keep running after its connection closes. */
+  /** Returns SQL that kills a branch's running statement, since closing the connection does not stop it. */
   kill?(qualifier: string): string;
 
   /** Advice to include in the error message if a call in a hold makes a session change that the library cannot undo. */
@@ -62,7 +62,7 @@ export interface BranchState {
   readonly connection?: object;
   /** The options, deadline and failure status of the current request. */
   readonly scope: BranchScope;
-  /** Whether the branch stays open between calls. If so, `depth` is the number of calls so far. */
+  /** Whether the branch stays open between calls. If it does, `depth` is the number of calls so far. */
   readonly held: boolean;
   readonly depth: number;
   readonly beginArguments: string;
@@ -80,7 +80,7 @@ export interface BranchState {
   setCallSavepoint(): void;
   /** Queues statements to be sent before the next query. */
   defer(...statements: string[]): void;
-  /** Sends the queued statements and then these, and returns the last result. */
+  /** Sends the queued statements followed by `statements`, and returns the last result. */
   sql(...statements: string[]): Promise<string>;
   /** Like `sql`, but an error also makes the branch unusable. */
   step(...statements: string[]): Promise<string>;
@@ -92,7 +92,7 @@ export interface BranchState {
 export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
   /**
-   * Called when a batch of statements fails. If the batch was beginning the branch and the error can be corrected,
+   * Called when a batch of statements fails. If the batch was meant to begin the branch and the error can be corrected,
    * returns the batch to send instead.
    */
   beginAgain?(error: unknown, statements: string[]): string[] | undefined;
@@ -118,7 +118,7 @@ export interface Protocol {
   rollBack(): Promise<void>;
   /** Resets the session for reuse after a one-phase commit or a rollback. If this throws, the connection is closed. */
   cleanUp?(): Promise<void>;
-  /** Commits or rolls back after the prepare. */
+  /** Commits or rolls back the prepared branch. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
   /**
    * Looks up what became of the prepared branch: "prepared", "committed", "absent" (rolled back), "expired" (too old to
@@ -157,8 +157,8 @@ export interface SavepointRoutines {
   /** Temporarily undoes an open transaction's settings. Returns the state for `resumeSettings`, or "" if none. */
   suspendSettings(): Promise<string>;
   /**
-   * Undoes an open transaction's settings inside a savepoint, whose rollback will bring them back. Unlike
-   * `suspendSettings`, it returns no state, and so needs no extra round trip.
+   * Temporarily undoes an open transaction's settings. Set a savepoint first, and roll back to it to bring the settings
+   * back. Unlike `suspendSettings`, this method returns no state, and so needs no extra round trip.
    */
   hideSettings(): void;
   resumeSettings(state: string): void;
@@ -171,9 +171,10 @@ export interface SharedSavepoints {
   /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
   branchHasWritten(): Promise<boolean>;
   /**
-   * Returns the statements to run after the reads, in case one changed a setting, for example through a view. After a
-   * single read, the statements restore the setting. If several reads used the savepoint (`isShared`), the statements
-   * instead raise an error if a setting has changed, because the later reads may have run with the wrong value.
+   * Returns the statements to run after the reads, in case one of the reads changed a setting, for example through a
+   * view. After a single read, the statements restore the setting. If several reads used the savepoint (`isShared`),
+   * the statements instead raise an error if a setting has changed, because the later reads may have run with the wrong
+   * value.
    */
   endOfReads(isShared: boolean): string[];
 }

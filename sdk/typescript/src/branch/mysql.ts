@@ -17,14 +17,14 @@ const databases = new WeakMap<object, string>();
 const mariadbPools = new WeakSet<object>();
 
 /**
- * The participant name last seen on each pool. If the database refuses to begin a branch, for example during
- * maintenance, it returns no name, so the failure report uses this one.
+ * The participant name last seen on each pool. The name normally comes from a branch's receipt. If the database refuses
+ * to begin a branch, for example during maintenance, there is no receipt, so the failure report uses the cached name.
  */
 const participants = new WeakMap<object, string>();
 
 /**
- * The dialect of MariaDB and MySQL. Where their SQL differs, it uses executable comments: MariaDB runs only those
- * marked `M!`, and MySQL only those marked `!80000`.
+ * The dialect of MariaDB and MySQL. Where their SQL differs, the queries use executable comments: MariaDB runs only
+ * those marked `M!`, and MySQL only those marked `!80000`.
  */
 export const MYSQL: Dialect = {
   syntax: "mysql",
@@ -100,9 +100,9 @@ class MysqlProtocol implements Protocol {
     if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
     await branch.step(`XA START ${this.#xid}`);
 
-    // A held branch (which stays open between calls) and a serializable one must keep their read locks and snapshot.
-    // Rolling back to a savepoint releases both if the savepoint was set before any table was accessed, so hold_branch
-    // accesses a table first.
+    // A branch that is serializable or held (kept open between calls) must keep its read locks and snapshot. Rolling
+    // back to a savepoint releases both if the savepoint was set before any table was accessed, so hold_branch accesses
+    // a table first.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
   }

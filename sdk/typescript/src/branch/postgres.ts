@@ -79,9 +79,9 @@ function lockKey(run: string): string {
 /**
  * The state of the application's session-level advisory locks in a branch.
  *
- * Such a lock must last until the global commit, even if the application unlocks it earlier. Concordat's stored routine
- * keep_locks therefore acquires each lock a second time, so that it survives the unlock, and transfer_locks hands the
- * locks to the prepared transaction.
+ * Such a lock must be held until the global commit, even if the application unlocks it earlier. Advisory locks are
+ * reentrant, so Concordat's stored routine keep_locks acquires each one a second time, and the application's unlock
+ * then leaves it held. Another routine, transfer_locks, hands the locks to the prepared transaction.
  *
  * - `unused`: no statement has acquired or released a lock, so these slow routines are skipped. A branch starts in this
  *   state, and never returns to it.
@@ -204,8 +204,8 @@ class PostgresProtocol implements Protocol {
 
   /** Asks the database for a receipt. Returns "" if the branch only read and need not be prepared. */
   #queryReceipt(mustPrepare: boolean): Promise<string> {
-    // name_branch looks for advisory locks in pg_locks. That is slow, so ask for it only if a statement may have
-    // acquired one.
+    // name_branch can search pg_locks for advisory locks. The search is slow, so request it only if a statement may
+    // have acquired such a lock.
     const mayLock = this.branch.writeStatements > 0 || this.#usesSessionLocks;
     return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
   }
@@ -259,8 +259,8 @@ class PostgresProtocol implements Protocol {
     const { branch } = this;
 
     // Session locks survive a rollback, and must not return to the pool with the connection. Release them in the same
-    // round trip, because a pooler may route a second round trip to another session. If the branch used no session
-    // locks, leave any existing ones alone: they may come from a connect hook, for example.
+    // round trip as the ROLLBACK, because a pooler may route a second round trip to another session. If the branch used
+    // no session locks, leave any existing ones alone: they may come from a connect hook, for example.
     const unlock = this.#usesSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
     await branch.sql("ROLLBACK", ...unlock);
 

@@ -46,7 +46,7 @@ export function conflictOf(error: unknown): ConflictKind | undefined {
 function endsSession(error: unknown): boolean {
   const { state, errno } = codes(error);
 
-  // These codes stand for connection errors, server shutdowns, killed sessions and idle timeouts.
+  // These codes indicate connection errors, server shutdowns, killed sessions and idle timeouts.
   return !state || /^(08|57P|25P03)/.test(state) || errno === 1927 || errno === 4031;
 }
 
@@ -88,9 +88,9 @@ export function isRefusedLock(error: unknown): boolean {
 }
 
 /**
- * Reports whether the branch must be restarted with tracking of settings enabled. An administrator can list, in the
- * concordat.setting table, the settings that the application's stored functions change. Concordat's begin_branch
- * routine then raises this error unless the library has first saved their values.
+ * Reports whether the branch must be restarted so that the library can save the session's settings first. If an
+ * application's stored functions change settings, an administrator can list those settings in the concordat.setting
+ * table. Concordat's begin_branch routine then raises YC006 unless their values have been saved.
  */
 export function isListingSettings(error: unknown): boolean {
   return codes(error).state === "YC006";
@@ -118,7 +118,7 @@ function databaseError(message: string, fields: DriverError): Error {
   return Object.assign(new Error(message), fields);
 }
 
-/** Returns PostgreSQL's error for a statement that follows a failed one in its transaction. */
+/** Returns PostgreSQL's error for a statement sent in a transaction that has already failed. */
 export function abortedTransactionError(): Error {
   const message = "current transaction is aborted, commands ignored until end of transaction block";
   return databaseError(message, { code: "25P02", severity: "ERROR" });

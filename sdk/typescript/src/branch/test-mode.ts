@@ -73,7 +73,7 @@ class TestProtocol implements Protocol {
  * functions. The methods are documented in dialect.ts.
  */
 class PlainSavepoints implements SavepointRoutines {
-  /** For each setting, a statement that restores its value from before the first SET LOCAL. */
+  /** For each setting, a statement that restores the value it had before the first SET LOCAL. */
   readonly #originals = new Map<string, string>();
 
   constructor(

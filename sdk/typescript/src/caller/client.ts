@@ -47,7 +47,7 @@ export class Client {
   readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
 
-  /** Validates the options and credentials, without connecting. In test mode, neither is required. */
+  /** Validates the options and credentials, without connecting. Both may be omitted in test mode. */
   constructor({ nodes, signingKeys, ...access }: ClientOptions = {}) {
     this.#options = { ...(nodes ? { nodes } : fromEnvironment()), ...access };
     this.#signingKey = loadSigningKeys(signingKeys)[0];
@@ -82,7 +82,8 @@ export class Client {
    * until the deadline or `maxRetries` is reached. It must therefore have no other side effects; defer those with
    * `afterCommit`.
    *
-   * If a transaction is already active, `work` joins it, and an error makes that transaction `rollback-only`.
+   * If a transaction is already active, `work` joins it, and any error that `work` throws makes that transaction
+   * `rollback-only`.
    *
    * @throws {ConcordatError} if the transaction fails. If `work` threw as well, its error is the `cause`.
    */

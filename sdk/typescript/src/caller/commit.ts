@@ -93,13 +93,18 @@ class ClusterDecision implements Decision {
   async rollBack(request: Request): Promise<void> {
     await request.rollBack();
 
-    // A Release is needed if the run may have left prepared branches (`exposed`). A failed one-phase commit leaves
-    // none, but a Release is sent anyway to warn the leader that the database may be refusing new branches, as it does
-    // after a failover (rule F3 in docs/design/failover.md).
+    // A Release is needed if the run may have left prepared branches (`exposed`).
+    //
+    // A failed one-phase commit leaves no prepared branch. However, the failure may mean that the database is refusing
+    // new branches, as it does after a failover, so send a Release to alert the leader (rule F3 in
+    // docs/design/failover.md).
     if (request.exposed || request.onePhase) await this.#release(request);
   }
 
-  /** Asks the cluster to roll back the run. Returns the actual outcome, if it is certain. */
+  /**
+   * Asks the cluster to roll back the run. Returns the run's outcome if the cluster is certain of it. The outcome can
+   * be COMMIT if an earlier Submit took effect.
+   */
   #release(request: Request): Promise<string | undefined> {
     const receipts = [...request.sender.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
     const participant = request.failure?.participant ?? request.failures.participant;
@@ -181,8 +186,8 @@ class ClusterDecision implements Decision {
     }
 
     // Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the cluster
-    // to roll the run back, and act on the outcome that it reports. If it reports none, and any attempt to send the
-    // Submit went unanswered, the outcome is unknown.
+    // to roll the run back, and act on the outcome that it reports. If the cluster reports no outcome and at least one
+    // copy of the Submit went unanswered, the outcome is unknown.
     const outcome = body.run ? await this.#release(request) : undefined;
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
@@ -221,7 +226,8 @@ class ClusterDecision implements Decision {
     );
     if (!(second instanceof TryError) && second.outcome === "COMMIT") return second;
 
-    // The run has committed regardless. Report every participant that may not have applied the commit as pending.
+    // The wait failed, but the decision is still COMMIT. List in `pending` every participant that may not have applied
+    // it yet.
     const others = [...body.receipts.map(participantOf), ...body.branches.map((branch) => branch.participant)];
     return { ...answer, pending: [...(answer ? (answer.pending ?? []) : others), ...unsettled.map(participantOf)] };
   }

@@ -14,7 +14,7 @@ import { type Decision, type Result, Retry, type RunPlan, type Work } from "./tr
 export const DEFAULT_DEADLINE = 30_000;
 /** The longest delay that setTimeout supports, in milliseconds. */
 export const MAX_DEADLINE = 2 ** 31 - 1;
-/** The milliseconds that the default deadline reserves for the commit, after a run that used its whole timeout. */
+/** The default deadline leaves at least this many milliseconds for the commit, in addition to the run's timeout. */
 const COMMIT_ALLOWANCE = 5000;
 const MAX_NAME = 100;
 
@@ -87,7 +87,8 @@ export class Transaction<T> {
   async #reportRollback(error: unknown): Promise<void> {
     const decision = this.#latest?.decision;
 
-    // An error with another id came from a different transaction, which the function may have started itself.
+    // An error with a different id says nothing about this transaction's outcome. It may come from a separate
+    // transaction that the function started.
     const isOwn = error instanceof ConcordatError && error.id === decision?.id;
     const mayBeLogged = isOwn && ["aborted", "already-committed", "unknown-outcome"].includes(error.kind);
     if (mayBeLogged || this.options.onlyPayloads) return;

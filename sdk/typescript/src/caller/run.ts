@@ -36,9 +36,9 @@ export interface Shared {
 
 /** The state that accumulates across the runs of one transaction. */
 export interface History {
-  /** The cause of the most recent failed run. */
+  /** The cause of the most recent failure. */
   failure: Failure;
-  /** How many runs have failed because a proxy may have repeated a call. */
+  /** How many runs have failed because of a suspected duplicate call. */
   repeatedCalls: number;
   /** The calls made by the latest run. */
   calls: readonly LoggedCall[];
@@ -181,7 +181,7 @@ export class Run<T> {
 
   /**
    * Returns the error to throw for a failed run. A failure that the library recorded, such as a deadlock, takes
-   * precedence over `error`, because the function may have caught it and thrown something else.
+   * precedence over `error`, because the function may have caught the original error and thrown something else.
    */
   #explain({ failures, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
     const failure = failures.overriding(error);

@@ -40,8 +40,10 @@ export interface TransactionOptions extends SubmitOptions {
   maxRetries?: number;
   /**
    * The transaction's name in the console and in traces. Defaults to the function's name, or else the file and line of
-   * the call. The name also affects lock waits. Because a lock timeout suggests a deadlock, transactions with the same
-   * name or function wait only briefly for locks during the 10 s after a lock timeout.
+   * the call.
+   *
+   * The name also affects lock waits. When a transaction times out waiting for a lock, the library suspects a deadlock.
+   * For the next 10 s, transactions with the same name or function wait only briefly for locks.
    */
   name?: string;
   /**
@@ -54,9 +56,9 @@ export interface TransactionOptions extends SubmitOptions {
    * The isolation level in the caller's own databases. By default, the first statement in each database determines it.
    *
    * "serializable" makes the transaction serializable across all its databases, relative to other transactions at that
-   * level. Every route that it calls must declare that level too. Serializable transactions conflict and retry more
-   * often, and their reads can be trusted only after the commit. They need `hold` to continue after a failed call, or
-   * to use the same database in two calls.
+   * level. Every route that the transaction calls must declare that level too. Serializable transactions conflict and
+   * retry more often, and their reads can be trusted only after the commit. They need `hold` to continue after a failed
+   * call, or to use the same database in two calls.
    *
    * `addBranch`, independent work and read replicas fail with `rollback-only` at this level. So does a nested
    * transaction that requests "serializable" when the outer one has a weaker level. See docs/guides/isolation.md for
@@ -64,11 +66,11 @@ export interface TransactionOptions extends SubmitOptions {
    */
   isolation?: IsolationLevel;
   /**
-   * If the run used only one wrapped pool, commits there directly, without a prepare and without the cluster. This is
-   * about twice as fast. It does not apply if the run made a call, added a payload, is serializable or has an `id`.
-   * `Result.onePhase` reports whether it applied.
+   * Lets a run that used only one wrapped pool commit directly in that database, without a prepare and without the
+   * cluster. This is about twice as fast. It does not apply if the run made a call, added a payload, is serializable or
+   * has an `id`. `Result.onePhase` reports whether it applied.
    *
-   * The cluster keeps no record of a one-phase commit, which has these consequences:
+   * The cluster neither checks nor records a one-phase commit, which has these consequences:
    *
    * - The transaction is missing from `Client.get`, the console and the list of lost commits.
    * - If the response to the commit is lost, the error is `unknown-outcome` with the reason ONE_PHASE. No callback
@@ -90,7 +92,10 @@ export interface Result {
   id: string;
   /** Whether the run committed without the cluster; see the `onePhaseCommit` option. False if the run only read. */
   onePhase: boolean;
-  /** The participants that have not applied the commit yet. They will, but until then reads there may not see it. */
+  /**
+   * The participants that have not applied the commit yet. They will apply it eventually, but until then, reads from
+   * them may not see the transaction's writes.
+   */
   pending: string[];
   /** The results returned for payloads, keyed by participant. Results that are not JSON are base64-encoded strings. */
   results: Record<string, unknown>;

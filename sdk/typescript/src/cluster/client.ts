@@ -3,7 +3,8 @@
 //
 // The main requests are Submit, which asks the cluster to commit a transaction, Release, which rolls one back, and Get,
 // which looks up an outcome. To choose a node, the client asks every node for its Status, which names the current
-// leader. It prefers the leader, and caches the chosen node's Status until it expires or a request to that node fails.
+// leader. The client prefers the leader, and caches the chosen node's Status until the Status expires or a request to
+// that node fails.
 
 import { race, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
@@ -39,8 +40,8 @@ export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 *
 
 export class Cluster {
   /**
-   * The Submits that got no response and are being resent. While there are any, new transactions wait, because the
-   * cluster is probably down and they would acquire locks without being able to commit. See rule L8 in
+   * The Submits that got no response and are being resent. While there are any, the cluster is probably down, so new
+   * transactions wait rather than acquire locks without being able to commit. See rule L8 in
    * docs/design/libraries/cluster.md.
    */
   readonly unanswered = new Set<Promise<unknown>>();
@@ -70,15 +71,15 @@ export class Cluster {
     const failed = this.#failedNode;
     let best: Status | undefined;
 
-    // This is a placeholder. HTTP status 400 makes it `permanent`, and the code below replaces a permanent error with
-    // the next error that it receives.
+    // Start with a placeholder for the first real error to replace. The code below always replaces a `permanent` error,
+    // and HTTP status 400 makes the placeholder count as one.
     let error = new TryError("no node responded", 400);
     return new Promise((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {
         const status = await statusAt(this.transport, node);
         if (status instanceof TryError) {
-          // Report a permanent error, such as a bad certificate, only if every node has one. Among temporary errors,
-          // prefer an HTTP response to a network failure.
+          // Report a permanent error, such as a bad certificate, only if all the nodes fail permanently. Among
+          // temporary errors, prefer an HTTP response to a network failure.
           if (error.permanent || (status.status && !status.permanent)) error = status;
         } else if (status.ready && node !== failed) {
           // Only the leader is `ready`.

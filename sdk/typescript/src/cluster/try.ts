@@ -27,8 +27,8 @@ export class TryError extends Error {
   }
 
   /**
-   * What to do next: RESEND the same request, RETRY the whole transaction, or FAIL. The cluster specifies this, except
-   * for network and proxy errors.
+   * What to do next: RESEND the same request, RETRY the whole transaction, or FAIL. The cluster specifies the action in
+   * its error response. For network and proxy errors, the action is derived from `status`.
    */
   get action(): string {
     return this.details.action ?? ([0, 429, 502, 503, 504].includes(this.status) ? "RESEND" : "FAIL");
@@ -138,8 +138,8 @@ export class Transport {
       // The node gets slightly less time, so that its own timeout error can still reach us.
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
       ...(body && { "content-type": "application/json" }),
-      // `cluster` is undefined for Status requests. They get no trace headers either, because many transactions share
-      // one Status response.
+      // `cluster` is undefined for Status requests. Those requests also omit the trace headers, because many
+      // transactions share one Status response.
       ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }),
       ...(this.#token && { authorization: `Bearer ${this.#token}` }),
     };

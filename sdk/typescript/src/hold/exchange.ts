@@ -46,7 +46,8 @@ export interface Answer<T> {
 
 /**
  * One HTTP request and its resends. `sender` is the state shared by all calls of the current handler or transaction
- * function. `hold` contains the tickets to send and, if this request prepares or rolls back a hold, the `end` command.
+ * function. `hold.tickets` contains the tickets to send. `hold.end` is set only if this request prepares or rolls back
+ * a hold.
  */
 export class Exchange<T> {
   constructor(
@@ -179,8 +180,8 @@ export class Exchange<T> {
     sender.madeCall = true;
     const sent = withoutContext(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
     const response = await race(sent, target.signal).catch((error: unknown) => {
-      // If the run fails, `unavailable` makes the library report an outage rather than an application error. A
-      // deliberate cancellation is not an outage, and `#sendUntilConnected` handles connection errors.
+      // Set `unavailable`, so that if the run later fails, the library reports an outage rather than an application
+      // error. A deliberate cancellation is not an outage, and `#sendUntilConnected` handles connection errors.
       const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
       sender.failures.unavailable ||= !wasCancelled && !isConnectError(error);
       throw error;
@@ -193,7 +194,7 @@ export class Exchange<T> {
   }
 
   /**
-   * Records and throws any failure that a response reports. A conflict is recorded but not thrown, so that the
+   * Records any failure that a response reports, and throws it unless it is a conflict. After a conflict, the
    * application still receives the response.
    */
   async checkFailure({ response, receipts }: Answer<T>, secondCallAdvice?: string): Promise<void> {
@@ -216,10 +217,13 @@ export class Exchange<T> {
     const body = await readAndDiscard(response);
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
-      // A "second call" tried to open another branch in a database (`detail`) that the run already uses. To explain the
-      // error, prefer `secondCallAdvice`, which is based on the sender's earlier calls. Failing that, use the service's
-      // explanation, but only if the service may know more than the sender: either holds are in use, or the service may
-      // have made calls or used several pools (it is not a `leaf`).
+      // "second-call" means that the service tried to open a branch in a database (`detail`) where the run already has
+      // one. The best advice for the error message is `secondCallAdvice`, which is based on this sender's earlier
+      // calls.
+      //
+      // If there is none, use the service's explanation, provided that the service may know more than the sender. That
+      // is the case if holds are in use, or if the response lacks the `leaf` flag. A service sets that flag if it made
+      // no calls and used at most one pool.
       const serviceKnowsMore = sender.tickets || !receipts?.leaf;
       throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }

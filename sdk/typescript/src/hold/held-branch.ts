@@ -74,9 +74,11 @@ export class HeldBranch {
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
-    // Consecutive SELECTs share a savepoint, so rolling back a failed one could undo a hidden write by an earlier one.
-    // localtx/shared-reads.ts therefore fails the run if the database then reports a write that the library did not
-    // know about. Record this call's writes, so that they do not trigger that check in a later call.
+    // Record this call's writes, so that localtx/shared-reads.ts does not attribute them to a later call's SELECTs.
+    //
+    // Consecutive SELECTs share a savepoint. If one of them writes and the next one fails, the rollback silently undoes
+    // the write. After a failed SELECT, shared-reads.ts therefore fails the run if the database reports a write that
+    // the library has not recorded.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
     // Released locks matter only up to READ COMMITTED. At stricter levels, PostgreSQL itself prevents the lost update.

@@ -16,7 +16,7 @@
 //    branch and responds with the receipt.
 //
 // A "sender" is any process that makes calls. If service X calls service Y, then X is a sender, and Y's hold is one of
-// X's "remote" or "downstream" holds. X ends it together with its own hold.
+// X's "remote" or "downstream" holds. X ends Y's hold when it ends its own.
 //
 // This file, held-branch.ts and holder.ts implement the service's side. exchange.ts and remote-hold.ts implement the
 // sender's side. See docs/design/libraries/hold.md.
@@ -102,7 +102,10 @@ export class Hold<Callback> {
     this.#current = { work, unlock: await this.#mutex.lock(work.turns.signal) };
   }
 
-  /** Rolls back every step after the ticket's step. The sender never saw their responses, so they must not commit. */
+  /**
+   * Rolls back every step after the ticket's step. The sender did not receive or did not keep the tickets for those
+   * steps, so their work must not commit.
+   */
   async returnTo(ticket: string, { turns }: HeldWork): Promise<void> {
     const index = this.#steps.findIndex((step) => step.ticket === ticket);
     if (index < 0) throw turns.failures.failConflict("lost-hold");
@@ -214,9 +217,11 @@ export class Hold<Callback> {
   /**
    * Interrupts the current call, and rolls everything back.
    *
-   * @returns if `needsReads` is set, the databases that the hold read at an isolation level that prevents lost updates
-   * (undefined if unknown). The rollback ends that protection, so the run must not write to these databases afterwards;
-   * see branch/reads.ts.
+   * The hold may have read a database at an isolation level that prevents lost updates. The rollback ends that
+   * protection, so the run must not write to that database afterwards (see branch/reads.ts). Set `needsReads` to find
+   * out which databases are affected.
+   *
+   * @returns the affected databases, or undefined if they cannot be determined
    */
   drop({ needsReads = false } = {}): Promise<string[] | undefined> {
     const interrupted = this.#current?.work;

@@ -82,9 +82,10 @@ export class RemoteHold {
   /**
    * Asks the service to roll back its hold. If that fails, the agents terminate the hold when the run ends.
    *
-   * @param needsReads true if the run continues, and might base a write on data read in the hold. Such a write could
-   * cause a lost update, so the library must learn from the response which databases to guard (see branch/reads.ts). If
-   * the service does not confirm the rollback, the run then fails.
+   * @param needsReads true if the run will continue after the drop. A later write that is based on data read in the
+   * hold could cause a lost update, so the response lists the databases that the run must no longer write to (see
+   * branch/reads.ts). If this flag is set and the service does not confirm the rollback, the run fails, because that
+   * list is missing.
    */
   async drop(sender: Sender, needsReads: boolean): Promise<void> {
     const tickets = new Map([this.firstTicket]);
@@ -101,7 +102,7 @@ export class RemoteHold {
   }
 }
 
-/** The downstream holds that one request's calls began. The request must prepare or drop all of them. */
+/** The holds that one request has begun by calling other services. The request must prepare or drop all of them. */
 export class RemoteHolds {
   readonly list: RemoteHold[] = [];
 
@@ -111,7 +112,7 @@ export class RemoteHolds {
   async prepare(): Promise<void> {
     const { sender, list } = this;
 
-    // A hold stays in the list until it is prepared, so that it is dropped after a failure.
+    // A hold stays in the list until it is prepared, so that `drop` can still roll it back if a prepare fails.
     for (const hold of [...list]) {
       await hold.prepare(sender);
       list.shift();

@@ -1,9 +1,10 @@
 // Schedules the application's own ("local") transactions when one request has several open at once. The application
-// believes that each has its own connection, but they are all savepoints on the branch's single connection (L1).
+// believes that each has its own connection, but they are all savepoints on the branch's single connection (rule L1 in
+// docs/design/libraries/localtx.md).
 //
-// Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore
-// only one of them, the "current" transaction, has savepoints, and other statements normally wait until it ends.
-// Waiting would deadlock, however, if the current transaction is itself awaiting the statement. For example:
+// Two transactions on one connection cannot block each other with locks, and rolling back one would undo the other.
+// Therefore only one of them, the "current" transaction, has savepoints, and other statements normally wait until it
+// ends. Waiting would deadlock, however, if the current transaction is itself awaiting the statement. For example:
 //
 //   await client.query("BEGIN");
 //   await client.query("SELECT …");  // 1
@@ -43,7 +44,10 @@ export interface Job<T = unknown> {
   statement: Statement;
   /** The transactions known to enclose the code that issued the statement. They are probably awaiting its result. */
   inside: readonly LocalTransaction[];
-  /** The transactions that started the issuing task but are not necessarily awaiting it. See ownership.ts. */
+  /**
+   * The transactions inside which the statement's async task was started. They are not necessarily awaiting that task.
+   * See ownership.ts.
+   */
   ancestors: readonly LocalTransaction[];
   /** Called just before the statement runs. It may throw to reject the statement. */
   admit(): void;
@@ -63,7 +67,8 @@ class Wait {
    * - `idle`: it made no progress during that sleep either, and no call or result is pending. The current transaction
    *   may be awaiting this very statement.
    *
-   * Progress is counted rather than timed, so that a slow machine does not make a busy request look idle.
+   * Progress is measured with a counter rather than a clock, so that a slow machine does not make a busy request look
+   * idle.
    */
   activity: "active" | "quiet" | "idle" = "active";
   /** The request's progress counter (`turns.progress`) when the latest attempt began. */
@@ -216,9 +221,11 @@ export class Scheduler {
   /**
    * Reports whether the statement should wait and let the current transaction continue.
    *
-   * As long as the request is making progress, that transaction may finish by itself, which avoids any overlap. This
-   * kind of waiting has no timeout, so it does not apply to an unrelated task that is blocked by a writer. That case is
-   * a lock wait, and `#mustWaitFor` enforces its timeout.
+   * As long as the request is making progress, that transaction may finish by itself, which avoids any overlap. The
+   * statement therefore yields until the request is idle, with no timeout.
+   *
+   * The exception is a statement from an unrelated task that is blocked by a writer. Like a lock wait, its wait needs a
+   * timeout, so `#mustWaitFor` handles it instead.
    */
   #shouldYieldTo(current: LocalTransaction, job: Job, wait: Wait): boolean {
     const waitsAsForLock = current.written && !this.#isAwaitedByCurrent(job);
@@ -236,8 +243,8 @@ export class Scheduler {
    *
    * The library cannot always tell. If a transaction's code awaits an HTTP call and then queries the pool, the query is
    * indistinguishable from one sent by a background task that the transaction started. In that case a read is presumed
-   * to be awaited, because it can run beside the transaction. A write is presumed not to be, because waiting is its
-   * only chance to succeed.
+   * to be awaited, because it can run beside the transaction. A write is presumed to come from a background task,
+   * because it can succeed only by waiting for the transaction to end.
    */
   #isAwaitedByCurrent(job: Job): boolean {
     const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.savepoints.current);
@@ -329,8 +336,8 @@ export class Scheduler {
 }
 
 /**
- * Reports whether a statement may run inside another transaction's savepoints. It keeps no savepoint of its own there,
- * so it must have no effect that the application could later ask to roll back.
+ * Reports whether a statement may run inside another transaction's savepoints. The statement cannot later be rolled
+ * back separately from that transaction, so it must have no effect that the application could ask to undo.
  */
 function canRunBeside({ scope, statement }: Job): boolean {
   const hasLastingEffect = statement.traits.has("write") || statement.traits.has("session");

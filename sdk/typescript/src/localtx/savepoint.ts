@@ -27,8 +27,9 @@ export class Savepoints {
   readonly branch: Branch;
   readonly settings: Settings;
   /**
-   * Whether a transaction that had only locked rows, as with SELECT FOR UPDATE, was rolled back. PostgreSQL then
-   * releases the locks, although in a hold the caller may expect them to last until its next call.
+   * Whether a transaction was rolled back after locking rows without modifying any, as SELECT FOR UPDATE does. In
+   * PostgreSQL, the rollback releases the locks. This matters in a hold, where the caller may expect the rows to stay
+   * locked until its next call.
    */
   releasedLocks = false;
   /** Called when the current transaction ends or is suspended. */
@@ -68,8 +69,8 @@ export class Savepoints {
   }
 
   /**
-   * Records the start of a statement. Throws if the statement would see another transaction's settings, or writes that
-   * its own isolation level should hide.
+   * Records the start of a statement. Throws if the statement would inherit another transaction's settings, or would
+   * see changes that its isolation level should hide.
    */
   start(transaction: LocalTransaction): void {
     this.settings.check(transaction);
@@ -133,8 +134,8 @@ export class Savepoints {
   }
 
   /**
-   * Counts the write, so that the library can warn about too many subtransactions, and notes whether the transaction
-   * has only locked rows.
+   * Counts the write toward the warning about too many subtransactions. Also records whether the transaction has locked
+   * rows without modifying any.
    */
   #noteWrite(transaction: LocalTransaction, { isLockingRead }: Statement): void {
     if (countSubtransaction(this.statements, transaction)) this.turns.hasManySubtransactions = true;
@@ -145,8 +146,8 @@ export class Savepoints {
 
   /**
    * Fails the run if rolling back a failed SELECT may have undone a write. Consecutive SELECTs share a savepoint, so
-   * they are rolled back together. An earlier one may have written, for example through a view, and the application
-   * believes that its write is committed.
+   * they are rolled back together. An earlier SELECT may have written data, for example through a view that calls a
+   * function, and the application believes that this write has been committed.
    */
   async #checkUndoneReads(cause: unknown): Promise<void> {
     if (!(await this.#sharedReads?.hasWritten())) return;
@@ -262,9 +263,10 @@ export class Savepoints {
   /**
    * Fails the run if the transaction wrote despite being read-only, or if its writes could cause a lost update.
    *
-   * Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
-   * database would reject A's write. In a branch, A and B share one database transaction, so the library must do the
-   * check: B's commit marks A as `stale`, and a stale transaction must not commit writes.
+   * Suppose that local transaction A reads a row, local transaction B updates it and commits, and A then writes the
+   * row. At a strict isolation level, the database would reject A's write. In a branch, A and B share one database
+   * transaction, so the library must do the check: B's commit marks A as `stale`, and a stale transaction must not
+   * commit writes.
    */
   async #checkCommit(transaction: LocalTransaction): Promise<void> {
     const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);

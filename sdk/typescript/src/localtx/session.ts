@@ -50,7 +50,10 @@ export class Session {
   scope?: Scope;
   /** Whether this connection has changed the state of the database session, such as the schema or the role. */
   changedState = false;
-  /** Whether another connection changed that state while both were checked out, so this one would inherit it. */
+  /**
+   * Whether another checked-out connection has changed the shared session's state. This connection's statements would
+   * inherit the change.
+   */
   hasForeignState: boolean;
   tookSessionLock = false;
 
@@ -107,8 +110,8 @@ export class Session {
         : this.#run(statement, query, { inside, ancestors });
     });
 
-    // When the calling code resumes, it is inside this connection's transaction as well as those in `inside`. Record
-    // the ones that are still open, because the scheduler needs them for the next statement.
+    // When the calling code resumes, it is inside this connection's transaction and the transactions listed in
+    // `inside`. Record which of them are still open, so that the scheduler knows which ones enclose the next statement.
     const resume = () => {
       const open = turns.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
       return turns.ownership.resume(open.map((scope) => scope.transaction));
@@ -126,8 +129,8 @@ export class Session {
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement);
 
-    // Knex sends this query before its first transaction. Send it without beginning the branch, which would fix the
-    // isolation level before that transaction could choose one.
+    // Knex sends this query before its first transaction. Do not begin the branch yet, because that would set the
+    // isolation level before the transaction could choose one.
     if (statement.text === "select version();" && branch.state === "new") {
       return turns.inTurn(() => branch.interruptible(() => branch.send(send)));
     }
@@ -153,7 +156,10 @@ export class Session {
     }
   }
 
-  /** Fails the run for SQL that would end the branch, take a lock that cannot be kept, or prevent the prepare. */
+  /**
+   * Fails the run if the statement would end the branch, prevent it from being prepared, or take a lock that cannot be
+   * held until the global commit.
+   */
   #checkAllowed({ text, traits }: Statement): void {
     if (traits.has("control")) throw this.#failControl(text);
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();
@@ -187,7 +193,7 @@ export class Session {
 
   /**
    * Allows only one open connection to use session locks. The connections share a database session, and session locks
-   * are reentrant, so two connections could hold the same lock at once.
+   * are reentrant, so two connections could otherwise hold the same lock at once.
    */
   #noteSessionLock(): void {
     if ([...this.shared.sessions].some((other) => other !== this && other.tookSessionLock)) {
@@ -247,7 +253,7 @@ export class Session {
     const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
     if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
       // Sequelize rolls back to a savepoint even if setting it failed. Do not fail the run, because rolling back to an
-      // outer savepoint can still recover.
+      // outer savepoint can still rescue the transaction.
       throw unknownSavepointError(savepoint);
     }
     if (!target) {
@@ -257,7 +263,7 @@ export class Session {
     }
 
     // PostgreSQL silently turns the COMMIT of a failed transaction into a rollback. The rest of the run must not commit
-    // without those writes.
+    // without that transaction's writes.
     if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0) {
       this.#failures.forbidSuccess(
         "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
@@ -301,9 +307,9 @@ export class Session {
     if (this.#released) return;
     this.#released = true;
 
-    // The shared database session cannot really be discarded yet. If this checkout changed the session's state, leave
-    // it in `sessions` as a record of the change. Statements on later checkouts then fail instead of inheriting the
-    // state, and the real connection is not reused.
+    // The real connection cannot be discarded yet, because the branch still needs it. If a discarded checkout changed
+    // the session's state, keep the checkout in `sessions` as a record of the change. Statements on later checkouts
+    // then fail instead of inheriting the state, and the real connection is not reused.
     const leave = () => (discard && this.changedState) || sessions.delete(this);
     if (!this.scope && !turns.ended) leave();
 

@@ -91,9 +91,9 @@ class Call<T> {
         signal,
       });
 
-      // A failed call's work is kept too, provided that it only read. For example, a caller may create a resource
-      // because a GET returned 404, and the database can detect a conflicting change only if that read and the later
-      // write share the hold's transaction.
+      // Keep the hold of a failed call too, provided that the call wrote nothing. For example, a caller may create a
+      // resource because a GET returned 404. The database can detect a conflicting change only if the read and the
+      // later write run in the same database transaction.
       if (response.status < 400 || !this.#wrote) this.#keep();
       if (response.status < 400 && this.#wrote) request.effects.noteRemoteWrite(scopes, response);
 
@@ -106,8 +106,9 @@ class Call<T> {
       response?.discard();
       throw error;
     } finally {
-      // A serializable run may commit only if all of its reads are checked for conflicts. If a service did work and
-      // redirected, and a later hop then failed, that work is discarded unchecked, so the run must not commit.
+      // A serializable run may commit only if all of its reads are checked for conflicts. Suppose that a service reads
+      // data and responds with a redirect, and the request to the new URL fails. The first request's branch is then
+      // discarded without that check, so the run must not commit.
       if (request.serializable && this.#pendingSource) {
         forbidSuccessAfter(
           request.sender,
@@ -189,9 +190,9 @@ class Call<T> {
       logged.receipts = answer.receipts;
       return answer;
     } catch (error) {
-      // Some clients attach the partial response to their error. The application could act on that response, but the
-      // service's branch will be rolled back, so its reads are never checked for conflicts. A serializable run
-      // therefore must not commit.
+      // If a response is cut off, some HTTP clients attach the part that they received to the error. The application
+      // could act on that response, but the service's branch will be rolled back, so its reads are never checked for
+      // conflicts. A serializable run therefore must not commit.
       const status = request.serializable && call.statusIn?.(error);
       if (status) {
         forbidSuccessAfter(
@@ -215,7 +216,7 @@ class Call<T> {
 
   /**
    * Collects a response's receipts and tickets, and fails the run if they are missing or invalid. `sent` contains the
-   * tickets that were sent with the request, and is undefined if it did not ask for a hold.
+   * tickets that were sent with the request, and is undefined if the request did not ask for a hold.
    */
   #receive(exchange: Exchange<T>, answer: Answer<T>, target: Target, sent?: Tickets): void {
     const { response, receipts } = answer;
@@ -226,9 +227,10 @@ class Call<T> {
     const onlyRedirects = !receipts && [301, 307, 308].includes(response.status);
     if (onlyRedirects || (failed && !receipts?.readOnly)) return;
 
-    // A returned ticket is valid only if the request asked for holds, and the ticket names the process that has the
-    // hold. It also must not replace the placeholder BUSY. When service A calls B, A sends BUSY in place of its own
-    // ticket. A's hold is in use until B responds, so B cannot have a new ticket for it.
+    // A returned ticket is valid only if the request asked for holds and the ticket identifies a holder process.
+    //
+    // The ticket must also not replace the placeholder BUSY. When service A calls B, A sends BUSY in place of its own
+    // ticket. No other request can use A's hold until B responds, so B cannot have obtained a new ticket for it.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsAreValid = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);

@@ -1,8 +1,8 @@
 // Stores and runs the callbacks registered with afterCommit and afterRollback.
 //
 // A callback normally waits for the outcome of the distributed transaction. If it was registered inside one of the
-// application's own ("local") transactions and that one rolls back, the callback treats the outcome as a rollback. When
-// no distributed transaction is active, callbacks wait for the ORM's ordinary transaction instead.
+// application's own ("local") transactions and that local transaction rolls back, the outcome counts as a rollback for
+// that callback. When no distributed transaction is active, callbacks wait for the ORM's ordinary transaction instead.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";
@@ -42,10 +42,10 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     const undone = scopes.filter((scope) => scope.undone).map((scope) => scope.transaction);
     if (undone.length === 0) return true;
 
-    // Suppose that two tasks run under Promise.all. One rolls back its transaction, while the other registers a
-    // callback that sends an email. That email must be sent if the run commits. Had the first task registered the
-    // callback, however, the email would announce work that was undone. If it is unclear which task registered the
-    // callback, the request must fail.
+    // Suppose that two tasks run under Promise.all. While task A has a local transaction open, a callback is registered
+    // to send an email, and A then rolls back. If A registered the callback, the email must not be sent, because it
+    // would announce work that was undone. If task B registered it, the email must be sent when the run commits. The
+    // request must therefore fail if the library cannot tell which task it was.
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(

@@ -37,8 +37,8 @@ export function currentId(): string | undefined {
 
 /**
  * Forces the whole transaction to fail with `rollback-only`, whatever the handler or transaction function returns.
- * Subsequent statements and calls are rejected. Use this when a failure is reported neither by an exception nor by the
- * HTTP status, as in GraphQL.
+ * Subsequent statements and calls are rejected. Use this when a handler fails without throwing or returning an HTTP
+ * error status, as is common in GraphQL.
  *
  * @throws {ConcordatError} `no-transaction` if `inTransaction()` is false
  */
@@ -60,7 +60,7 @@ export function setRollbackOnly(): void {
  * pool waits in the same way.
  *
  * The wait usually takes milliseconds. If a transaction's outcome is still unknown one minute after its timeout, the
- * library gives up and discards its callbacks.
+ * library gives up and discards that transaction's callbacks.
  */
 export async function waitForCallbacks(): Promise<void> {
   while (pendingCallbacks.size > 0) await Promise.all(pendingCallbacks);
@@ -71,16 +71,17 @@ export async function waitForCallbacks(): Promise<void> {
  * If a local transaction rolls back and the library cannot tell whether the callback was registered inside it or by a
  * concurrent task, the run fails.
  *
- * Callbacks run outside the transaction, in order and at most once, and their errors become process warnings. They are
- * best effort: if the outcome remains unknown or the process dies, they never run. Put work that must not be lost in a
- * job queue in the database; see docs/guides/job-queues.md.
+ * Callbacks run outside the transaction, in order and at most once, and their errors become process warnings. Execution
+ * is best effort: if the outcome remains unknown or the process dies, the callbacks never run. Put work that must not
+ * be lost in a job queue in the database; see docs/guides/job-queues.md.
  *
  * In a caller, callbacks run before `transaction` returns. In a service, the request must use a wrapped pool, because
  * the service learns the outcome from its database.
  *
  * Outside a Concordat transaction, the callback waits for the enclosing transaction of a wrapped TypeORM, Knex or
- * Prisma instance. Anywhere else it runs immediately, and its result is returned. It also runs immediately inside a
- * transaction begun with Drizzle or directly on a driver, so in that case commit first and then call this function.
+ * Prisma instance. If there is none, the callback runs immediately, and its result is returned. It does not wait for an
+ * ordinary transaction begun with Drizzle or directly on a driver, so commit such a transaction before you call this
+ * function.
  */
 export function afterCommit(callback: () => unknown): Promise<unknown> {
   return Promise.resolve(addCallback(callback, "commit") ? undefined : callback());
@@ -125,8 +126,8 @@ function addCallback(callback: () => unknown, after: Ending): boolean {
  * Independent calls can block on each other's locks, can lose updates, and cannot see each other's writes. The
  * transaction's `hold` option has none of these risks.
  *
- * Call this before the request's first statement; afterwards it throws. It does nothing outside a transaction, and
- * fails a serializable transaction with `rollback-only`.
+ * Call this function before the request's first statement, or it throws. Outside a transaction, it does nothing.
+ * Calling it in a serializable transaction makes that transaction fail with `rollback-only`.
  */
 export function independent(): void {
   const request = current();

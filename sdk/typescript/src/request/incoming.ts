@@ -63,8 +63,8 @@ export class OrdinaryRequest implements IncomingRequest {
   constructor(readonly reply?: Reply) {}
 
   /**
-   * Runs `work` as outside work, because a pool with the `strict` option would otherwise reject its statements for
-   * having no transaction. This also replaces any context leaked by another request.
+   * Runs `work` as outside work. A pool with the `strict` option would otherwise reject its statements, because they
+   * are not in a transaction. This also replaces any context leaked by another request.
    */
   run<T>(work: () => T): T {
     return enter("outside", work);
@@ -175,7 +175,8 @@ export class JoinedRequest implements IncomingRequest {
    * The request's reads still matter: the caller may, for example, create a resource because this request returned 404.
    * In a hold, the database transaction therefore stays open, so that the read and the write share it. Without a hold,
    * the transaction is rolled back, which ends any protection against lost updates that its isolation level gave those
-   * reads. The header lists the affected databases.
+   * reads. The response header lists the affected databases, so that the caller's library can fail the run if it writes
+   * to one of them.
    */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
@@ -244,8 +245,8 @@ export class JoinedRequest implements IncomingRequest {
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
 
-    // Warn if the request wrote in so many savepoints that it may slow down PostgreSQL. The warning is logged once per
-    // route, and the matched route is not known until now.
+    // Warn if the request used enough subtransactions to slow down PostgreSQL. The warning cannot be logged earlier,
+    // because it is deduplicated by route, and the matched route is not known until now.
     if (this.request.turns.hasManySubtransactions) {
       const { method, path } = this.head;
       this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);
@@ -257,8 +258,8 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   /**
-   * Warns, or fails the request, if the library saw the handler do no work. The handler may have lost its async context
-   * or used an unwrapped pool, and so written outside the transaction.
+   * Logs a warning or fails the request if the handler used neither a wrapped pool nor a wrapped HTTP client. The
+   * handler may have lost its async context or used an unwrapped pool, and so written outside the transaction.
    */
   #checkDidWork(status: number): void {
     const { request, route, head } = this;
@@ -298,7 +299,8 @@ export class JoinedRequest implements IncomingRequest {
       unavailable: request.failures.unavailable,
       serializable: this.#confirmsLevel(kept !== undefined),
       service: service?.name,
-      // Tells the caller that only one database can be involved. The caller uses this to improve its error messages.
+      // Tells the caller that this request made no calls and used at most one database. The caller uses this to improve
+      // its error messages.
       leaf: !request.sender.madeCall && request.branches.size <= 1,
       reason: request.failure?.message,
     });

@@ -68,11 +68,11 @@ export class Request {
   readonly role: RequestOptions["role"];
   readonly lockTimeout: number;
   /**
-   * Whether the handler must not redirect, because the caller's HTTP client would follow the redirect without
-   * collecting the receipts in the redirect response.
+   * Whether redirects are forbidden. Some callers' HTTP clients follow a redirect automatically, and would lose the
+   * receipts in the redirect response.
    */
   readonly noRedirect: boolean;
-  /** The caller has asked for a transaction that is serializable across databases (L17). */
+  /** The caller has asked for a transaction that is serializable across databases (see docs/design/serializable.md). */
   readonly serializable: boolean;
   isolation?: IsolationLevel;
   /** Whether this request may open its own branch in a database that the run already uses. */
@@ -105,7 +105,7 @@ export class Request {
   readonly #controller = new AbortController();
   /** The state that a hold uses to record this request as a step, or to undo its work. */
   readonly #heldWork: HeldWork;
-  /** A hold serves one request at a time. `close` sets this promise, which resolves once the hold is released. */
+  /** Set by `close`. Resolves once this request has released its hold, so that the next request can use it. */
   #leftHold?: Promise<void>;
 
   constructor(options: RequestOptions) {
@@ -153,7 +153,7 @@ export class Request {
     return this.turns.ended;
   }
 
-  /** Whether the request has made a call or attempted a prepare, so that the run may have prepared branches. */
+  /** Whether the run may have prepared branches because this request has made a call or attempted a prepare. */
   get exposed(): boolean {
     return this.sender.madeCall || this.#databaseBranches.some((branch) => branch.mayBePrepared);
   }
@@ -354,9 +354,9 @@ export class Request {
     await this.#eachHeld((held) => held.rollBackCall());
 
     // The writes that this call made in other services must be undone too. A ticket covers both the reads and the
-    // writes of a service, so the writes cannot be discarded separately. Discard all the receipts and tickets that
-    // those services returned. A serializable run can then no longer check that the data they read is unchanged, which
-    // `hasUnvalidatedReads` records.
+    // writes of a service, so the only way to undo the writes is to discard all the receipts and tickets that those
+    // services returned. Set `hasUnvalidatedReads`, because a serializable run can then no longer check those services'
+    // reads for conflicts.
     if (this.effects.hasRemoteWrites) {
       this.sender.hasUnvalidatedReads = true;
       this.sender.receipts.clear();
@@ -397,9 +397,10 @@ export class Request {
   }
 
   /**
-   * Whether the caller allows a one-phase commit, and the run has exactly one branch (L16). Any call rules that out,
-   * because even a call that failed may have begun a branch in the service. Serializable runs are excluded too, because
-   * their check for conflicts works only on a prepared branch.
+   * Whether the caller allows a one-phase commit, and the run has exactly one branch (rule L16 in
+   * docs/design/libraries/caller.md). A run that has called a service never qualifies, because even a call that failed
+   * may have begun a branch in the service. Serializable runs are excluded too, because their check for conflicts works
+   * only on a prepared branch.
    */
   get #mayCommitInOnePhase(): boolean {
     const hasRemoteWork = this.sender.madeCall || this.effects.payloads.length > 0;
@@ -407,8 +408,9 @@ export class Request {
   }
 
   /**
-   * The branch whose outcome a service polls in order to run its callbacks. A branch that wrote is preferred, because a
-   * watched branch is always prepared, which is impossible on a read replica.
+   * The branch whose outcome a service polls in order to run its callbacks. This branch must be prepared even if it
+   * only read. Prefer a branch that wrote, because a read-only one may be on a read replica, which cannot prepare
+   * transactions.
    */
   get #watched(): Branch | undefined {
     if (this.role !== "service" || this.effects.callbacks.length === 0) return undefined;
@@ -430,7 +432,8 @@ export class Request {
   cancel(reason: unknown): void {
     this.#controller.abort(reason);
     // In test mode, a "prepared" branch is really an open transaction. Calling `close` after the transaction function
-    // has ended would return the connection to the pool in that state, so let `commit` or `rollBack` release it.
+    // has ended would return the connection to the pool with that transaction still open, so let `commit` or `rollBack`
+    // release the connection.
     if (!(this.role === "test" && this.ended)) void this.close();
   }
 

@@ -102,7 +102,10 @@ export function hasDotSegment(path: string): boolean {
   return path.split(/[/\\]|%2f|%5c/i).some((segment) => /^(\.|%2e){1,2}$/i.test(segment));
 }
 
-/** Canonicalizes a path. Routers accept variant spellings, which could otherwise bypass a route's options. */
+/**
+ * Canonicalizes a path. Routers accept several spellings of the same path, so a request could otherwise bypass a
+ * route's options by using a different spelling.
+ */
 function normalize(path: string): string {
   return `/${decode(path).toLowerCase().split("/").filter(Boolean).join("/")}`;
 }

@@ -102,11 +102,11 @@ export class Service {
 
   /**
    * Decides how to handle a request. Call this for every request, including OPTIONS requests and those without a
-   * transaction, and await the result. The result is a promise only if the run uses holds, where a request may have to
-   * wait for the previous call to finish.
+   * transaction, and await the result. The result is a promise only if the run uses holds, because the request may then
+   * have to wait for the previous call to finish.
    *
-   * Afterwards, remove `TRANSACTION_HEADER` from the request. If a handler forwarded it along with the other headers,
-   * the next service would prepare work that is never committed.
+   * Afterwards, remove `TRANSACTION_HEADER` from the request. Otherwise, a handler could forward it to another service
+   * along with the other headers, and that service would prepare work that is never committed.
    */
   receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
     const route = this.#routeOf(head);
@@ -197,8 +197,8 @@ export class Service {
     if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
 
     // The run may continue after the drop, and write a value based on what the hold read. The rollback ends any
-    // protection that those reads had against lost updates, so the reply lists the affected databases. If they cannot
-    // be determined, the run must fail.
+    // protection that those reads had against lost updates, so the reply lists the databases that the run must no
+    // longer write to. If they cannot be determined, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
       const reason = "the hold has ended, but its reads are unknown";
@@ -295,7 +295,8 @@ function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
 
   if (outer?.role === "test" && !outer.ended && route.incoming !== "ignore") return joinTest(outer, head, route);
 
-  // Test mode waives "require", because calls carry no header there, and the route could otherwise not be tested.
+  // Do not enforce "require" in test mode. Calls carry no transaction header in that mode, so the route would be
+  // impossible to test.
   if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
   return answered(reply(400, "this route requires a transaction; call it with the Concordat-Transaction header"));
 }

@@ -34,8 +34,8 @@ export interface RunParameters {
   /** Set only in the request that ends a hold. */
   end?: End;
   /**
-   * The sender's HTTP client would follow a redirect and lose the receipts in the redirect response, so the handler
-   * must not redirect. This library honors the flag, but never sends it.
+   * True if the handler must not redirect, because the sender's HTTP client would follow the redirect and discard the
+   * receipts in that response. This library honors the flag, but never sends it.
    */
   noRedirect?: boolean;
 }

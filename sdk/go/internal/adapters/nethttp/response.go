@@ -19,8 +19,8 @@ import (
 // its work is prepared. The middleware therefore gives the handler a ResponseWriter that buffers the response. If the
 // prepare fails, the middleware can still replace a successful response with an error.
 //
-// In gin and Echo, a handler can fail without writing an error status. Concordat has an adapter for each framework,
-// which reports those failures to the middleware.
+// In gin and Echo, a handler can fail without writing an error status. Concordat's gin and Echo adapters report those
+// failures to the middleware.
 
 // maxBuffered is the maximum number of response bytes that the middleware buffers.
 const maxBuffered = 1 << 20
@@ -96,7 +96,7 @@ func (b *bufferedResponse) Write(p []byte) (int, error) {
 
 func (b *bufferedResponse) Flush() { _ = b.FlushError() }
 
-// FlushError prepares the work and sends the response so far, because the header cannot be held back any longer.
+// FlushError sends the response written so far. It prepares the work first, because the header must carry the receipts.
 func (b *bufferedResponse) FlushError() error {
 	b.WriteHeader(http.StatusOK)
 	// A gRPC server flushes before it sets the status in a trailer, so the call may still fail. Keep buffering.
@@ -152,8 +152,9 @@ func (b *bufferedResponse) answer(status int) request.Answer {
 }
 
 // finishImplicitly ends a request whose handler wrote nothing. In net/http, that implies status 200. In Echo, however,
-// the handler may have returned an error that is rendered after the middleware returns. The work is therefore prepared
-// without writing a status. If Echo later writes a status, WriteHeader rolls that work back.
+// the handler may have returned an error that is rendered after the middleware returns. To allow for both cases,
+// finishImplicitly prepares the work but writes no status. If Echo later writes a status, WriteHeader rolls that work
+// back.
 func (b *bufferedResponse) finishImplicitly() {
 	answer := b.answer(http.StatusOK)
 	if answer.Err != nil && !insideEcho(b.ResponseWriter) {
@@ -164,8 +165,8 @@ func (b *bufferedResponse) finishImplicitly() {
 
 	if err := answer.Err; err != nil {
 		// The work cannot commit, but writing an error response now would mask any error that the handler returned to
-		// Echo. Report the failure only in the receipts header, and log it when the request ends, unless Echo has sent
-		// a response of its own by then.
+		// Echo. Report the failure in the receipts header instead. Also log it when the request ends, unless Echo has
+		// sent a response of its own by then.
 		answer = b.incoming.Withdraw(http.StatusOK)
 		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
@@ -223,7 +224,8 @@ func (b *bufferedResponse) send(answer request.Answer) {
 		b.body = nil
 	}
 
-	// Put back the values that the handler set after its status, so that declared trailers are sent.
+	// Restore the headers that the handler added after calling WriteHeader, so that net/http can send any that were
+	// declared as trailers.
 	for name, values := range later {
 		if _, sent := b.header[name]; !sent && name != wire.ReceiptsName && b.header["Trailer"] != nil {
 			header[name] = values
@@ -243,9 +245,9 @@ func (b *bufferedResponse) close() {
 	b.status = 0
 
 	// The recovery middleware could respond with status 200. Combined with a receipts header of "none", that would tell
-	// the caller that the call succeeded with nothing to commit. Send the header only if it reports that the run has
-	// failed. Omitting it is safe: the caller treats an error status as a failed call, and fails the run if a
-	// successful response lacks the header.
+	// the caller that the call succeeded with nothing to commit. To prevent that, send the header only if it reports
+	// that the run has failed. Omitting it is safe: the caller treats an error status as a failed call, and fails the
+	// run if a successful response lacks the header.
 	b.Header().Del(wire.ReceiptsName)
 	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.incoming.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {

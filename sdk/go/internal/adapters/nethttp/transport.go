@@ -19,9 +19,9 @@ import (
 // checks the receipts in the response. One call may be sent several times, for example until it reaches the replica
 // that holds the run's open branch. Each transmission is called a try.
 
-// Transport propagates the run in a request's context to services. See concordat.Transport.
+// Transport propagates the run from each request's context to the service being called. See concordat.Transport.
 func Transport(base http.RoundTripper) http.RoundTripper {
-	request.HasWrapped.Store(true) // read by the check that detects a process with no wrapped pool or client
+	request.HasWrapped.Store(true) // a service that wraps no pool or client is treated as misconfigured
 	return &transport{base}
 }
 

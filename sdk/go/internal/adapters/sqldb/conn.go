@@ -20,8 +20,9 @@ import (
 type conn struct {
 	*connector
 
-	// loans numbers this conn's checkouts. A checkout lasts from when database/sql hands the conn out until it takes it
-	// back. A prepared statement uses it to tell whether it was prepared during this checkout or an earlier one.
+	// loans is the number of completed checkouts. A checkout begins when database/sql takes this conn from its pool,
+	// and ends when the conn is returned. A prepared statement uses this counter to tell whether it was prepared during
+	// this checkout or an earlier one.
 	loans int
 
 	// The state of the current checkout for work outside a run.
@@ -61,14 +62,14 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		if request.IsOutside(ctx) {
 			return nil, c.request.Failures.Fail(wire.RollbackOnly(problem, nil))
 		}
-		// Applications often reset a session in a deferred call with another context. That statement must still reach
-		// this session.
+		// Applications often reset a session in a deferred call with another context. The reset must reach the branch's
+		// session even if ctx contains no run.
 		return c.request, nil
 	}
 
-	// A statement whose context comes from neither a run nor concordat.Outside may be rejected, because the application
-	// may have passed the wrong context. Accept it if this checkout has already done outside work: it may be a deferred
-	// cleanup such as RESET ROLE, without which the pool's next user would inherit the role.
+	// If ctx comes from neither a run nor concordat.Outside, ForPool may reject the statement as having the wrong
+	// context. Skip ForPool if this checkout has already done outside work, because the statement may be a deferred
+	// cleanup such as RESET ROLE. Rejecting it would leave the role set for the pool's next user.
 	c.markedOutside = c.markedOutside || request.IsOutside(ctx)
 	switch {
 	case request.From(ctx) != nil: // a run's context is always checked below
@@ -134,8 +135,8 @@ func (c *conn) giveBack(discard bool) {
 }
 
 // IsValid is called whenever database/sql puts the conn back in its pool, so it serves as the signal that the checkout
-// has ended. It also checks periodically whether the application has set limits such as SetMaxOpenConns on the wrapper,
-// where they do not apply to the real connections.
+// has ended. It also checks periodically whether the application has set limits such as SetMaxOpenConns on the wrapper
+// by mistake. Limits set there do not apply to the real connections.
 func (c *conn) IsValid() bool {
 	c.putBack(false)
 	if c.loans%checkInterval == 1 {
@@ -318,8 +319,9 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 			var prepared *sql.Stmt
 
 			// Inside a run, a prepared statement is normally sent as SQL text. The exception is a statement that was
-			// prepared during this checkout and runs in a local transaction, as with Tx.Prepare. It is likely to be
-			// executed repeatedly, or may be a lib/pq COPY, which works only as a prepared statement.
+			// prepared during this checkout and runs in a local transaction, as with Tx.Prepare. Such a statement is
+			// prepared on the real connection, because it is likely to be executed repeatedly. It may also be a lib/pq
+			// COPY, which works only as a prepared statement.
 			if s != nil && c.savepoint != nil && s.loan == c.loans {
 				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
 					return err

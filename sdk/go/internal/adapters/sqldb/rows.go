@@ -33,8 +33,8 @@ type resultSet struct {
 	err     error             // the error to report after the last row
 }
 
-// open starts reading r.live. Inside a run, it also registers r with the statement, so that the library can call
-// Buffer.
+// open starts reading r.live. Inside a run, it also registers r with the statement, so that the library can call Buffer
+// if another statement needs the connection.
 func (r *rows) open(statement *localtx.Statement) {
 	r.addResultSet()
 	if r.statement = statement; statement != nil {
@@ -42,14 +42,15 @@ func (r *rows) open(statement *localtx.Statement) {
 	}
 }
 
-// addResultSet appends an entry to sets for the result set at which live is positioned.
+// addResultSet appends an entry to sets for the current result set of r.live.
 func (r *rows) addResultSet() {
 	columns, _ := r.live.Columns() // Next reports the error
 	r.sets = append(r.sets, &resultSet{columns: columns})
 }
 
-// read reads the next row of live. At the end of a result set, it moves to the next set or closes live, and returns
-// false. seen says whether the application will see an error from this read; it is false while buffering.
+// read reads the next row of r.live. At the end of a result set, it returns false and advances to the next set, or
+// closes r.live if there is none. seen says whether the application will see an error from this read; it is false while
+// buffering.
 func (r *rows) read(row []driver.Value, seen bool) bool {
 	set := r.sets[len(r.sets)-1]
 	if r.live.Next() {
@@ -78,7 +79,7 @@ func (r *rows) read(row []driver.Value, seen bool) bool {
 // finish closes the real rows, which frees the connection, and records the query's result.
 //
 // seen says whether err is being returned to the application. A query can fail while producing rows that the
-// application never reads. The application then believes that the query succeeded, so an unseen error prevents the
+// application never reads. The application then believes that the query succeeded, so the library must not let the run
 // commit.
 func (r *rows) finish(err error, seen bool) {
 	if closeErr := r.live.Close(); err == nil {
@@ -99,7 +100,7 @@ func (r *rows) Buffer() {
 	defer r.mu.Unlock()
 	for r.live != nil {
 		set := r.sets[len(r.sets)-1]
-		if set.types == nil { // the types are unavailable once live has moved on
+		if set.types == nil { // the types are unavailable once r.live has moved to the next set
 			set.types, _ = r.live.ColumnTypes()
 		}
 		if row := make([]driver.Value, len(set.columns)); r.read(row, false) {
@@ -108,7 +109,7 @@ func (r *rows) Buffer() {
 	}
 }
 
-// Next returns a buffered row if there is one. Otherwise it reads from the connection, unless live has already moved
+// Next returns a buffered row if there is one. Otherwise it reads from the connection, unless r.live has already moved
 // past the application's result set.
 func (r *rows) Next(row []driver.Value) error {
 	r.mu.Lock()

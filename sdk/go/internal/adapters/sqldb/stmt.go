@@ -36,8 +36,8 @@ func (s *sharedStmt) get(ctx context.Context, db *sql.DB, text string) (*sql.Stm
 }
 
 // stmt is a prepared statement on a conn, the wrapper's stand-in for a connection. Each execution is routed according
-// to its own context. It uses the statement in the shared field if any of the pool's connections will do, and the one
-// in the bound field if it must run on a particular connection or transaction.
+// to its own context. An execution that can run on any of the pool's connections uses the shared field. One that must
+// run on a particular connection or transaction uses the bound field.
 type stmt struct {
 	conn   *conn
 	text   string

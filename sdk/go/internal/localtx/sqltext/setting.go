@@ -124,7 +124,7 @@ func (a *analysis) constant(expression tokens) string {
 }
 
 // argument returns the value of $position, or nil. pgx accepts options such as a QueryExecMode before the real
-// arguments, even through database/sql, so those are skipped.
+// arguments, even through database/sql, so any leading options are skipped.
 func (a *analysis) argument(position int) any {
 	args := a.args
 	for len(args) > 0 && args[0] != nil && strings.HasPrefix(reflect.TypeOf(args[0]).String(), "pgx.") {

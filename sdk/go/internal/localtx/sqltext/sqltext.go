@@ -1,5 +1,5 @@
-// Package sqltext scans SQL to find what it may do, such as write, take locks or change settings. These properties are
-// called traits, and sdk/testdata/statements.json specifies them for all Concordat libraries.
+// Package sqltext scans SQL to determine whether it may write, take locks, change settings, and so on. These properties
+// are called traits, and sdk/testdata/statements.json specifies them for all Concordat libraries.
 //
 // A stored function can hide any effect: SELECT debit(1) looks like a read. A trait may therefore make the library more
 // cautious, but the absence of a trait proves nothing.
@@ -71,15 +71,15 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 		}
 	}
 
-	// To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value, which it
-	// cannot do in the middle of a batch. If one batch runs SET and then SET LOCAL on the same setting, that value is
-	// visible only between the two statements, so report the setting as unknown.
+	// To undo SET LOCAL when a local transaction ends, the library must first save the setting's previous value. If one
+	// batch runs SET and then SET LOCAL on the same setting, that value is visible only between the two statements. The
+	// library cannot run a query in the middle of a batch, so report the setting as unknown.
 	for _, name := range a.LocalSettings {
 		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}
 
-	// An advisory lock must last until the global commit, so the library extends it before the application releases it.
-	// That is impossible if one batch both takes and releases the lock.
+	// An advisory lock must last until the global commit, so the library acquires it a second time before the
+	// application releases it. That is impossible if one batch both takes and releases the lock.
 	a.SessionLock = a.SessionLock || a.AdvisoryLock && a.AdvisoryUnlock
 
 	a.PlainRead = onlyPlainReads && a.Read && !a.hasEffect()
@@ -90,7 +90,7 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 type grammar interface {
 	// next reads a token. It returns the zero token for whitespace and comments.
 	next(s *scanner) token
-	// command analyzes a statement that is not a query, DML, transaction control or savepoint command.
+	// command analyzes statements other than queries, DML, transaction control and savepoint commands.
 	command(a *analysis, ts tokens)
 	// clause analyzes the token at index i.
 	clause(a *analysis, ts tokens, i int)

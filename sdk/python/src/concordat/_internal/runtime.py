@@ -24,11 +24,12 @@ T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
 Callback = Callable[[], object]
 
-# The longest backoff, in seconds. Backoff gives up rather than sleep past a deadline, so a request may be abandoned up
-# to MAX_PAUSE seconds early.
+# The longest delay between retries, in seconds. The Backoff class gives up rather than sleep past a deadline, so a
+# request may be abandoned up to MAX_PAUSE seconds early.
 MAX_PAUSE = 0.5
 
-# Cleanup functions to call after application callbacks have run on one of the library's threads.
+# Functions to call after application callbacks have run on one of the library's threads. For example, the Django
+# adapter registers one that closes the thread's expired database connections.
 thread_cleanups: list[Callable[[], object]] = []
 
 _tasks: set[asyncio.Task[Any]] = set()  # the loop keeps only weak references
@@ -122,7 +123,8 @@ class Threads:
             return await step
         if other.loop.is_running() and not other.is_current():
             return asyncio.run_coroutine_threadsafe(step, other.loop).result()
-        # A synchronous handler made the original call with asyncio.run, and that event loop no longer exists.
+        # The original event loop is unavailable, typically because the handler made its call with asyncio.run, which
+        # closes the loop on return. Start a new one.
         return asyncio.run(step)
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:

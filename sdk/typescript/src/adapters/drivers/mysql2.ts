@@ -170,8 +170,9 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!waiters) throw unsupportedVersion("mysql2");
 
   const getConnection = pool.getConnection.bind(pool) as (callback: Callback) => void;
-  // When a connection dies, releaseConnection calls getConnection on behalf of a waiter, but in the releasing request's
-  // context. Make it use the original getConnection, so that the waiter does not join that request's transaction.
+  // If request A releases a dead connection while request B is waiting for one, releaseConnection calls getConnection
+  // on B's behalf, but in A's async context. Make it call the original getConnection, so that B does not join A's
+  // transaction.
   const releaseConnection = pool.releaseConnection.bind(Object.assign(Object.create(pool), { getConnection }));
 
   const joined = join<mysql.PoolConnection>(

@@ -30,8 +30,8 @@ function deliver(result: Promise<unknown>, args: unknown[]): Promise<unknown> | 
 function withoutCallback(config: string | object, text: string): string | QueryConfig {
   if (typeof config === "string") return config;
 
-  // A class instance may define options as getters, so its copy must inherit from it. That is slow in V8, so plain
-  // objects are spread instead.
+  // A class instance may define options as getters, so its copy must inherit from it. Such copies are slow in V8, so
+  // plain objects are spread instead.
   const changes = { text, values: undefined, callback: undefined };
   if (Object.getPrototypeOf(config) === Object.prototype) return { ...config, ...changes };
   return Object.create(config, Object.getOwnPropertyDescriptors(changes));
@@ -73,7 +73,7 @@ export const pgDriver: Driver<Client> = {
 
       /**
        * Reports the status of the application's own transaction: idle, in a transaction, or failed. The real connection
-       * is always in a transaction, so code that checks this status would otherwise skip its BEGIN.
+       * is always in a transaction, so reporting its status could make the application skip a BEGIN.
        */
       getTransactionStatus() {
         if (!session.scope) return "I";

@@ -1,8 +1,8 @@
 // The logic shared by the wrappers for all connection pools.
 //
-// All of a request's work in one database must run in one database transaction, its branch, and therefore on one
-// connection. The request's first checkout takes that connection from the real pool. Every checkout, including the
-// first, returns a proxy for it. Outside a transaction, the application gets ordinary connections.
+// All of a request's work in a database must run in a single database transaction (the request's branch), and therefore
+// on a single connection. The request's first checkout takes that connection from the real pool. Every checkout,
+// including the first, returns a proxy for it. Outside a transaction, the application gets ordinary connections.
 
 import { EventEmitter } from "node:events";
 import type { Branch } from "../../branch/branch.js";
@@ -20,7 +20,7 @@ import { isParticipant } from "../../wire/names.js";
 import { pooledConnections } from "../wrapped.js";
 
 export interface PoolOptions {
-  /** The participant's name. Required only if the database has several participants. */
+  /** The participant's name. Required only if the database is registered under several names. */
   participant?: string;
   /**
    * Rejects work that has lost its async context, and would therefore commit outside the transaction. A strict pool can
@@ -42,7 +42,7 @@ export interface JoinedPool<Connection> {
    * use the pool as usual. Rejects if the request has ended, or if the pool is strict and the context was lost.
    */
   acquire(): Promise<Connection> | undefined;
-  /** Releases a proxy connection, or emulates closing it if `discard` is set. Returns false if it is not a proxy. */
+  /** Releases a proxy, or emulates closing it if `discard` is set. Returns false if `connection` is not a proxy. */
   release(connection: Connection, discard?: boolean): boolean;
   /**
    * Await this before closing the pool. It rolls back any transactions that are being held open between calls on the

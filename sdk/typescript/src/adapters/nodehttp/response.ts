@@ -22,7 +22,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
   const before = res.getHeaders();
   let state: "buffering" | "preparing" | "sent" | "replaced" = "buffering";
 
-  // The recorded calls, the number of body bytes in them, and the status code with which they were made.
+  // The recorded calls, the number of body bytes in them, and the response's status code when they were recorded.
   let buffered: (() => void)[] = [];
   let size = 0;
   let status = 0;
@@ -62,16 +62,17 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
       setHead(code, { ...headers, ...finished.headers });
     }
 
-    // Replay even after a replacement, so that the writes' callbacks are called. Then resume a writer that has paused.
+    // Replay the writes even if the response was replaced, so that their callbacks are called. Then resume any writer
+    // that is waiting for "drain".
     for (const replay of buffered.splice(0)) replay();
     if (!res.writableNeedDrain) res.emit("drain");
   };
-  // Earlier middleware, such as a session store, may use a pool when the response ends. That work is outside the run.
+  // Earlier middleware, such as a session store, may use a pool when the response ends. Treat that as outside work.
   const flush = () => void outside(send).catch((error) => res.destroy(error));
 
   /**
-   * Returns a replacement for one of the response's methods. Until the request has been prepared, it records each call
-   * for replay, and calls the `buffering` callback to simulate the method's immediate effects. Afterwards it calls
+   * Returns a wrapper for one of the response's methods. Until the request has been prepared, the wrapper records each
+   * call for replay, and calls the `buffering` callback to simulate the method's immediate effects. Afterwards it calls
    * `original`, or discards the output if the response was replaced.
    */
   const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {

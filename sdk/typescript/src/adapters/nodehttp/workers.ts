@@ -74,7 +74,7 @@ export function listenForWorkers(req: IncomingMessage, holder: string): void {
   if (!path || !server || listening.has(path)) return;
   listening.add(path);
 
-  // The forwarding worker has already enforced the application's header size limit.
+  // Allow large headers here, because the forwarding worker has already enforced the application's own limit.
   const relay = createServer({ maxHeaderSize: 1 << 20 }, (req, res) => {
     const peer = JSON.parse(String(req.headers[PEER_HEADER] ?? "{}"));
     for (const name of PEER) Object.defineProperty(req.socket, name, { value: peer[name], configurable: true });
@@ -97,7 +97,8 @@ export async function passToWorker(
 ): Promise<boolean> {
   const socket = req.socket as Partial<TLSSocket>;
 
-  // Forwarding needs HTTP/1 and an unread body. It would also lose a TLS client certificate.
+  // Forward only HTTP/1 requests whose body is still unread. Do not forward a request with a TLS client certificate,
+  // because the holder would not see the certificate.
   const canBeCopied = req.httpVersionMajor === 1 && !req.readableDidRead && !socket.getPeerX509Certificate?.();
   const path = canBeCopied && socketPath(req, holder);
   if (!path) return false;

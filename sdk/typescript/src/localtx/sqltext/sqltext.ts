@@ -46,8 +46,8 @@ const SETTING_ALIASES = {
 const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
 
 /**
- * Classifies a SQL string, which may contain several commands, by its text. The text can show that a statement has side
- * effects, but cannot rule them out: `SELECT debit(1)` looks like a read, but writes.
+ * Classifies a SQL string without running it. The string may contain several commands. The text can show that a
+ * statement has side effects, but cannot rule them out: `SELECT debit(1)` looks like a read, but writes.
  */
 export class Statement {
   readonly traits = new Set<Trait>();
@@ -66,7 +66,7 @@ export class Statement {
    * write, if it reads a view that calls a function.
    */
   readonly isPlainRead: boolean;
-  /** The PostgreSQL settings that the statement changes until the end of the transaction. */
+  /** The PostgreSQL settings that the statement changes for the current transaction only. */
   readonly localSettings: string[] = [];
   /** The PostgreSQL settings that the statement changes for the session. */
   readonly sessionSettings: string[] = [];
@@ -178,7 +178,7 @@ export class Statement {
     }
   }
 
-  /** Returns the value of a literal or a parameter in lower case, ignoring a cast. */
+  /** Returns the lowercased value of a literal or parameter, ignoring any cast. */
   #constant([token, ...rest]: Token[]): string | undefined {
     if (!token || !/^(:: \w+)?$/.test(outline(rest))) return undefined;
 

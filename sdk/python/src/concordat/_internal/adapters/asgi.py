@@ -1,9 +1,9 @@
 """Middleware for ASGI applications that run on asyncio, such as FastAPI and Starlette.
 
-A service must prepare its database work before it responds, because the proof (the receipts) travels in a response
-header. The middleware therefore runs the application in the caller's transaction, and buffers its response. If the
-caller asked for a *hold*, the work instead stays open for further calls, until an OPTIONS request ends it. The
-``request`` package makes these decisions, and this module translates them to and from ASGI messages.
+A service must prepare its database work before it responds, because the receipts for that work are sent in a response
+header. The middleware runs the application in the caller's transaction, and buffers the response until the work is
+prepared. If the caller asked for a *hold*, the work instead stays open for further calls, until an OPTIONS request ends
+it. The ``request`` package implements this protocol, and this module adapts it to ASGI.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ class Middleware:
     earlier, and any database statement after that point fails. Starlette's background tasks are deferred until the
     global commit, and lifespan shutdown waits for them.
 
-    A configuration error fails lifespan startup, or every request if the server does not use the lifespan protocol. If
-    no event loop is running, an invalid option raises ValueError or TypeError immediately.
+    A configuration error causes lifespan startup to fail. If the server does not use the lifespan protocol, every
+    request fails instead. When called outside an event loop, the constructor itself raises ValueError or TypeError for
+    an invalid option.
 
     Args:
         app: The ASGI application to wrap.
@@ -56,8 +57,9 @@ class Middleware:
         self._is_configured = self._has_started = False
 
         # Starlette constructs its middleware on the event loop, during lifespan startup. A server takes an exception at
-        # that point to mean that the lifespan protocol is unsupported, and starts anyway. If an event loop is running,
-        # therefore, suppress the error: ``_start`` will raise it again, and ``_lifespan`` will report a failed startup.
+        # that point to mean that the lifespan protocol is unsupported, and starts anyway. To avoid that, suppress the
+        # error if an event loop is running. ``_start`` will raise it again, and ``_lifespan`` will report a failed
+        # startup.
         try:
             self._configure()
         except Exception:
@@ -116,7 +118,7 @@ class Middleware:
         self._has_started = True
 
     def _obstacle(self, scope: Message) -> str:
-        """Return an explanation if the order of Starlette's middleware prevents holds, or "" otherwise."""
+        """Return an explanation if holds cannot work with the current middleware order, or "" otherwise."""
         # This middleware must be the outermost one (first in ``user_middleware``), or another could reject the OPTIONS
         # request that ends a hold.
         inner = [entry.cls for entry in getattr(scope.get("app", self.app), "user_middleware", ())][1:]
@@ -146,7 +148,7 @@ class Middleware:
         return arrival
 
     async def _delay_shutdown(self, receive: Receive) -> Message:
-        """Finish holds and callbacks before the application sees the shutdown event and closes its pools."""
+        """Delay the shutdown event until holds and callbacks have ended, as they need the application's pools."""
         message = await receive()
         if message["type"] == "lifespan.shutdown":
             await self._service.astop()
@@ -269,7 +271,7 @@ class _Exchange:
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:
-        """Prepare, hold or roll back the work. Then add the receipts to the buffered response, or replace it.
+        """Prepare, hold or roll back the work. Then add the receipts to the response, or send an error instead.
 
         ``status`` is None if the application produced no usable response. ``headers`` are added to the response.
         """

@@ -78,7 +78,7 @@ class Connection:
         self._next_isolation: Isolation | None = None
 
     def __getattr__(self, name: str) -> Any:
-        """Forward other attributes to the driver's connection, taking precautions for those that can send SQL."""
+        """Forward other attributes to the driver's connection, but keep their SQL from escaping the branch."""
         attribute = getattr(self._driver, name)
         if name.startswith("tpc_") or name in ("transaction", "pipeline", "executescript"):
             raise Error(f"the driver's {name} cannot be part of a run: use an ordinary ORM transaction")
@@ -92,8 +92,9 @@ class Connection:
     def lend(self, statement: Statement = _UNSEEN) -> None:
         """Get ready for a driver operation that bypasses this proxy.
 
-        The branch and its savepoint are normally begun by the first statement. Without them, the operation would run
-        outside the branch and commit immediately, so this method begins them as if ``statement`` were about to run.
+        Normally, the first statement sent through the proxy begins the branch and sets the local transaction's
+        savepoint. A driver operation that came first would run outside the branch and commit immediately. This method
+        therefore performs the same setup as if ``statement`` were about to run.
         """
         # With asyncpg, SQLAlchemy sends BEGIN only with its first statement. Until then, an application that uses the
         # driver directly expects autocommit, so the operation must not become part of a local transaction.
@@ -104,7 +105,7 @@ class Connection:
     def lend_driver(self) -> None:
         """Call ``lend``, and record that the application is about to send SQL that the library cannot inspect.
 
-        That SQL might change the session. If the branch stays open for another call (a hold), that call will fail
+        That SQL might change the session. If the branch is kept open in a hold, the next call to the service will fail
         rather than inherit unknown settings.
         """
         self.lend()
@@ -119,7 +120,7 @@ class Connection:
         ``is_used`` says whether the cursor has executed a statement.
         """
         # Reading ``cursor.connection`` before the first statement suggests that the application wants to send SQL
-        # directly. After a statement, the reader is usually just the ORM, which is collecting the server's notices.
+        # directly. Later accesses usually come from the ORM, which only collects the server's notices.
         if not is_used:
             self.lend()
         if self.request.hold:
@@ -216,8 +217,12 @@ class Connection:
         return statement.savepoint is not None and self._savepoint(*statement.savepoint)
 
     def _set_transaction(self, isolation: Isolation | None, access: str | None) -> bool:
-        """Emulate SET TRANSACTION, and return False if it must be sent too. ``access`` is "only", "write" or None."""
-        # Outside a transaction, PostgreSQL ignores the command, while MariaDB and MySQL apply it to the next one.
+        """Emulate SET TRANSACTION. Return False if the statement must also be sent to the database.
+
+        ``access`` is "only" for READ ONLY, "write" for READ WRITE, or None if the statement specifies neither.
+        """
+        # Outside a transaction, PostgreSQL ignores the command, while MariaDB and MySQL apply it to the next
+        # transaction.
         if self._commits_each_statement:
             if not self.branch.dialect.set_transaction_applies_to_next:
                 return True
@@ -318,8 +323,8 @@ class Cursor:
 
         # In MariaDB and MySQL, a statement such as CALL can return several results, and the driver reads the remaining
         # ones on close. The ORM would swallow an error in one of those results, so the library must fail the run
-        # itself. The branch's lock is taken only with blocking drivers, because SQLAlchemy may close an async cursor
-        # from code that cannot await.
+        # itself. The branch's lock is taken only with blocking drivers, because an async driver's lock must be awaited,
+        # and SQLAlchemy may close the cursor from code that cannot await.
         with branch.lock if branch.database.blocks else nullcontext():
             try:
                 self._cursor.close()

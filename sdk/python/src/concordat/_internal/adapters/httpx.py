@@ -1,9 +1,10 @@
 """The adapter for httpx and httpx2, sync and async. It relies on their common interface, and imports neither.
 
-The adapter wraps a client at two levels. ``send`` marks the start and end of one call by the application, including its
-redirects. The transport passes each HTTP request to OutgoingCall, which adds the transaction header and checks the
-response. If services keep their database transactions open between calls (*holds*), the library also uses the transport
-to resend requests that reach the wrong replica, and to end each hold with an OPTIONS request.
+The adapter wraps a client at two levels. The wrapper around ``send`` marks the start and end of each application call,
+including any redirects. The wrapper around the transport passes each HTTP request to OutgoingCall, which adds the
+transaction header and checks the response. If services keep their database transactions open between calls (*holds*),
+the library also uses the transport to resend requests that reach the wrong replica, and to end each hold with an
+OPTIONS request.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def _as_one_call(client: Any) -> Any:
     def call() -> AbstractContextManager[object]:
         return OutgoingCall() if in_transaction() else nullcontext()
 
-    # The class's method is looked up for each call, because instrumentation may replace it later.
+    # Look up ``send`` on the client's class for each call, because instrumentation may replace it later.
     send = vars(client).get("send") or (lambda *args, **options: type(client).send(client, *args, **options))
 
     def blocking(*args: Any, **options: Any) -> Any:
@@ -205,8 +206,8 @@ class _Transport:
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
         """Build the request to send. Leave the original unchanged, as the application may reuse it outside the run."""
-        # Start with the empty OPTIONS request that ends a hold. For an application call, turn it into a copy of the
-        # original request.
+        # To end a hold, send an empty OPTIONS request. Otherwise, overwrite the new object's attributes to make it a
+        # copy of the application's request.
         sent = type(request)("OPTIONS", request.url)
         if not transmission.ends_hold:
             vars(sent).clear()

@@ -2,8 +2,8 @@
 
 In a transaction, a wrapped session passes every request to OutgoingCall, which adds the transaction header and collects
 the service's receipts from the response. A service may keep its database transaction open between calls (a *hold*).
-Later requests must then be resent until they reach the replica that has the hold, so their bodies are buffered. To end
-a hold, the library sends an OPTIONS request through the transport adapter that made the original call.
+Later requests may then have to be resent until they reach the replica that has the hold, so their bodies are buffered.
+To end a hold, the library sends an OPTIONS request through the transport adapter that made the original call.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def wrap(session: SessionT) -> SessionT:
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        # Remove any transaction header copied from an incoming request. Outside a run, it would make the service
+        # Remove any transaction header copied from an incoming request. Outside a run, it would make the called service
         # prepare work that is never committed. Inside a run, the adapter adds a fresh one.
         request.headers.pop(TRANSACTION_HEADER, None)
 

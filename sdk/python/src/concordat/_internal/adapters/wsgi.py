@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-# The environ key for the URL rule that Flask matched, so that each warning is logged only once per route.
+# The environ key for the URL rule that Flask matched. The library uses the rule to log each warning only once per
+# route.
 _PATTERN = "concordat.pattern"
 
 StartResponse = Callable[..., Any]
@@ -43,8 +44,8 @@ class Middleware:
     ``after_commit`` callbacks and rolls back its holds.
 
     If the signing key is missing, every request raises ValueError, whether or not it is in a transaction. The key
-    cannot be checked earlier, because WSGI has no startup event, and commands such as ``flask db upgrade`` must be able
-    to load the application without a key.
+    cannot be checked earlier. WSGI has no startup event, and a check in the constructor would break commands such as
+    ``flask db upgrade``, which must be able to load the application without a key.
 
     Args:
         app: The application to wrap. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app, routes=...)``.

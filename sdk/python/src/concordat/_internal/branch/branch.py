@@ -1,8 +1,8 @@
 """The life cycle of a branch: a request's single real transaction in one database. Subclasses supply the SQL.
 
 A branch acquires a connection, begins at the first statement, and is prepared or rolled back when the request ends. The
-application's own (*local*) transactions run as savepoints inside it, managed by the ``localtx`` package. Two special
-cases recur below.
+application's own (*local*) transactions run as savepoints inside it, managed by the ``localtx`` package. Held and
+watched branches need special handling.
 
 A *held* branch stays open for several calls to the same service. Each call is a numbered *step* with its own savepoint,
 so that it can be undone separately.
@@ -10,9 +10,9 @@ so that it can be undone separately.
 A *watched* branch belongs to a service that has callbacks waiting for the outcome. Services never contact the cluster,
 so the service polls the database to learn whether this branch committed.
 
-Comments below say that a statement *looks like* a write if its text suggests so. Only the database knows for sure,
-because even a SELECT can write by calling one of the application's stored functions. The term *routine* is reserved for
-the procedures and functions that Concordat installs in the database.
+A statement *looks like* a write if its SQL text suggests that it writes. Only the database knows for sure, because even
+a SELECT can write by calling one of the application's stored functions. The term *routine* is reserved for the
+procedures and functions that Concordat installs in the database.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many secon
 
 
 class OnePhaseOutcome(enum.Enum):
-    """The outcome of a one-phase commit (L16)."""
+    """The outcome of a one-phase commit (rule L16 in docs/design/libraries/caller.md)."""
 
     COMMITTED = enum.auto()
     ROLLED_BACK = enum.auto()
@@ -75,8 +75,8 @@ class Branch(ABC):
     lease: Lease
     is_bound_to_thread = False  # if True, worker threads must not use the connection
 
-    # Database properties that affect local transactions. They are declared here rather than in Dialect, because test
-    # mode uses the same dialect but none of these properties.
+    # Database properties that affect local transactions. They are declared here rather than in Dialect, because they do
+    # not apply to test-mode branches, which use the same Dialect objects.
     saves_settings = False  # Concordat's routines can undo a SET LOCAL when its local transaction commits
     # Consecutive simple SELECTs may share a savepoint, which saves round trips.
     shares_reads = False
@@ -110,17 +110,18 @@ class Branch(ABC):
         self._isolation: Isolation | None = None  # None means the session's default level
         # True if the application has set its own lock timeout, and therefore expects lock timeout errors.
         self._limits_own_waits = False
-        self._looked_like_write = False  # a statement of this request looked like a write
+        self._looked_like_write = False  # a statement in this request looked like a write
         self._made_query = False  # some call sent a statement other than INSERT, UPDATE, DELETE or REPLACE
         # True if the application declared that this branch shares no rows with the run's other branches.
         self._independent = False
         self.twin: Database | None = None  # another pool for the same database, used by the same request or hold
         self._failure: Failure | None = None  # the run's failure, if this database caused it
-        self.is_writer = False  # a statement of this or an earlier call looked like a write
+        self.is_writer = False  # a statement in this or an earlier call looked like a write
         # True if a statement has changed the session's state, for example with SET.
         self.changed_session = False
-        # True if the branch must save and restore settings around local transactions. This is necessary once a
-        # statement changes a setting, or if an administrator has declared that the application's stored functions do.
+        # True if the branch must save and restore settings around local transactions. This is necessary if a statement
+        # has changed a setting, or if an administrator has declared that the application's stored functions change
+        # settings.
         self.tracks_settings = False
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
@@ -161,8 +162,9 @@ class Branch(ABC):
             if self.connected:
                 return
 
-            # A run that holds locks could deadlock here, if all the pool's connections are waiting for those locks. It
-            # therefore waits only briefly, and then fails with a conflict, which can be retried.
+            # A run that holds locks could deadlock here: every connection in the pool might be in use by a request that
+            # is waiting for those locks. If the run holds locks, wait only briefly, and then report a conflict so that
+            # it can be retried.
             wait = state.remaining() if holds_no_locks else state.connection_timeout
             try:
                 with Bound(OUTSIDE):
@@ -268,7 +270,10 @@ class Branch(ABC):
     # Held branches, in which every call runs inside its own savepoint (H3).
 
     def hand_over(self, state: RunState, step: int | None) -> Branch:
-        """Move the branch to a new object. The old object is closed, in case a handler kept a reference to it."""
+        """Transfer the branch to a new Branch object, and return that object.
+
+        This object is marked as closed, so that a handler cannot use the branch through a stale reference.
+        """
         successor = copy.copy(self)
         self.connected = self.is_open = False
 
@@ -307,7 +312,7 @@ class Branch(ABC):
         """Make the branch ready for the next call, or record a failure. Return whether this call left any writes."""
         try:
             with ending_transactions:
-                # A branch whose outcome will be polled must exist, even if the handler sent no statement.
+                # Begin a watched branch even if the handler sent no statement, so that there is an outcome to poll for.
                 if succeeded and self.connected and self.watched and not self.is_open:
                     self.begin(None)
                 if not (self.is_open and self._in_call):
@@ -468,7 +473,7 @@ class Branch(ABC):
     def admit(self, changes_rows: bool) -> None:
         """Raise if the next statement must not run.
 
-        ``changes_rows`` means that its local transaction modifies rows, rather than only locking them.
+        ``changes_rows`` means that the statement's local transaction modifies rows, rather than only locking them.
         """
         return None
 
@@ -494,7 +499,10 @@ class Branch(ABC):
         return None
 
     def hide_settings(self) -> None:
-        """Suspend the local transaction's settings, such as its role, until a rollback to a savepoint restores them."""
+        """Suspend the local transaction's settings, such as its role, without fetching their values.
+
+        Rolling back to an earlier savepoint restores the settings.
+        """
         return None
 
     def suspend_settings(self) -> str:
@@ -618,7 +626,7 @@ class Branch(ABC):
     def refuse_read_only(self) -> Error:
         """Fail a serializable run because the connection is read-only.
 
-        The database's error is omitted, because PostgreSQL's hint recommends a weaker isolation level.
+        The message does not quote the database's error, because PostgreSQL's hint recommends a weaker isolation level.
         """
         return self.state.forbid(
             "a serializable transaction prepares every branch, even one that only reads, which a read replica or a "
@@ -638,9 +646,9 @@ class Branch(ABC):
     def note_protected_reads(self) -> None:
         """Record whether the branch that just ended read at a level that prevents lost updates.
 
-        Such reads are called *protected*. The protection ends with the branch: if another call in the run then wrote to
-        the same database, it could overwrite a concurrent update. Recording the database makes that write fail the run
-        (L3).
+        Such reads are called *protected*. The protection ends with the branch. For example, if this call read a balance
+        and a later call in the run wrote a new balance, a deposit made in between would be lost. This method records
+        the participant, so that a later write to it fails the run (L3).
         """
         state = self.state
 
@@ -743,14 +751,14 @@ class Branch(ABC):
     def _abort_and_note_reads(self) -> None:
         """Roll back, and record whether the branch's reads rule out later writes (see ``note_protected_reads``).
 
-        That check queries the database. If the connection is lost, the run fails, because a lost update could otherwise
-        go undetected.
+        ``note_protected_reads`` may have to query the database. If the connection is lost, the run fails, because a
+        lost update could otherwise go undetected.
         """
         try:
             self._abort()
         finally:
-            # The caller may base a later write on what a failed request read, for example after a 404. A request that
-            # only wrote needs no such check.
+            # Record the reads even if the request failed, because the caller may act on them, for example by inserting
+            # a row after a 404. A request that only wrote has no reads to record.
             if self._made_query:
                 self.note_protected_reads()
 
@@ -759,7 +767,7 @@ class Branch(ABC):
         try:
             self._end_prepared("COMMIT" if commit else "ROLLBACK")
         except Exception as error:
-            # The database's agent may have settled the branch first. In that case, check whether its commit has
+            # The database's agent may have settled the branch first. In that case, check whether the agent's commit has
             # finished.
             if error_code(error) not in SETTLED_BY_AGENT:
                 raise

@@ -1,7 +1,7 @@
 """The dialect and the XA-based branch for MariaDB and MySQL.
 
-A branch runs between XA START and XA PREPARE. Concordat's stored procedures name the branch, and write the marker row
-that later proves that it committed. A read-only branch normally need not be prepared, but even a SELECT can write
+A branch runs between XA START and XA PREPARE. Concordat's stored procedures name the branch, and write a marker row
+that later serves as proof of the commit. A read-only branch normally need not be prepared, but even a SELECT can write
 through one of the application's stored functions. To detect such writes, this module compares the session's *write
 counters*, such as Handler_write, before and after the work.
 
@@ -35,7 +35,7 @@ _COUNTERS = (
 _READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1"
 
 # Returns "ON" if REPEATABLE READ prevents lost updates, which is possible only in MariaDB. In MySQL, the query selects
-# a constant instead, because SHOW VARIABLES would change its write counters.
+# a constant instead, because SHOW VARIABLES would change the session's write counters.
 _SNAPSHOT_ISOLATION = (
     "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
     " /*!80000 SELECT 'OFF' LIMIT 1 */"
@@ -100,7 +100,7 @@ class MySQLBranch(Branch):
             yield
 
     def release_savepoint(self, name: str) -> None:
-        """Do nothing. Keeping the savepoint is cheaper than a round trip, and reusing its name replaces it."""
+        """Do nothing. RELEASE would cost a round trip, and the next savepoint with this name replaces the old one."""
 
     def is_read_only_by_default(self) -> bool:
         with self.breaking_on_error():
@@ -154,7 +154,7 @@ class MySQLBranch(Branch):
 
     def _end_call(self, wrote: bool) -> None:
         self._earlier_call_wrote |= wrote
-        self.defer(self._call("end_call()"))  # reset any user variables set by the application's routines or triggers
+        self.defer(self._call("end_call()"))  # reset any user variables set by the application's stored programs
 
     def hand_over(self, state: RunState, step: int | None) -> Branch:
         self._first_counters = self._counters = None
@@ -243,8 +243,9 @@ class MySQLBranch(Branch):
         return not self.changed_session
 
     def _stop_statement(self) -> None:
-        # Kill the session, or the server would keep running the statement and holding the branch's locks. The session
-        # holds a lock named after the last part of the branch's name, so IS_USED_LOCK returns its id.
+        # Kill the session, or the server would keep running the statement and holding the branch's locks. Each branch's
+        # session holds a named lock, whose name is the branch's XA qualifier. IS_USED_LOCK returns the id of the
+        # session that holds it.
         self.database.query(f"KILL IS_USED_LOCK('{self.name.split(':', 2)[2]}')")
 
     def _roll_back(self) -> None:
@@ -256,7 +257,8 @@ class MySQLBranch(Branch):
             if not self.receipt or error_code(error) != NEEDS_AUTOCOMMIT:
                 raise
             self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then raised an error
-        # Passing true skips the check for leftover session locks, whose error would be mistaken for a failed rollback.
+        # Pass true to skip the check for leftover session locks. An error from that check would be mistaken for a
+        # failed rollback.
         self.query(self._call("end_branch(true)"))
 
     def _end_prepared(self, verb: str) -> None:

@@ -1,12 +1,14 @@
 """The dialect and the branch for PostgreSQL, based on PREPARE TRANSACTION.
 
 The branch calls routines that Concordat installs in the database. begin_branch follows BEGIN, name_branch returns the
-*receipt* that identifies the prepared transaction, and mark_branch writes the marker row that later proves its commit.
+*receipt* that identifies the prepared transaction, and mark_branch writes a marker row that later serves as proof of
+the commit.
 
 Much of the remaining code deals with session-level advisory locks, which must last until the global commit even if the
 application unlocks them earlier. keep_locks acquires each lock a second time, so that it survives the application's
-unlock. transfer_locks then hands the locks to the prepared transaction. A *borrowed* connection, which the application
-was using before the transaction, may hold older locks. Those are *exempt*, and are left alone.
+unlock. transfer_locks then hands the locks to the prepared transaction. If the application was already using the
+connection before the transaction, the connection is *borrowed*, and may hold locks from that earlier use. Those locks
+are *exempt*: the library leaves them alone.
 """
 
 from __future__ import annotations
@@ -94,12 +96,12 @@ class PostgresBranch(Branch):
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
     _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
 
-    _uses_session_locks = False  # a statement's text acquires or releases a session lock
+    _uses_session_locks = False  # a statement has explicitly acquired or released a session lock
     # True once the batch containing transfer_locks and the prepare or commit has been sent. Even if that batch fails,
     # it may have ended the transaction.
     _transferred_locks = False
     _kept_locks = ""  # the last result of the routine keep_locks
-    _locks_changed = False  # a session lock may have been acquired or released since that result
+    _locks_changed = False  # a session lock may have been acquired or released since keep_locks last ran
     _exempt_locks: str | None = None  # the locks that a borrowed connection already held; None until queried
 
     def admit(self, changes_rows: bool) -> None:
@@ -199,17 +201,18 @@ class PostgresBranch(Branch):
 
         Suppose a handler reads a balance with SELECT FOR UPDATE, and then closes its ORM session, which rolls back.
         PostgreSQL releases the lock, but the caller believes that the row is still locked. If the next call wrote the
-        new balance, it could overwrite a concurrent update, so later writes fail the run.
+        new balance, it could overwrite a concurrent update. To prevent that, any write in a later call fails the run.
         """
         # ``admit`` has rejected the obvious writes. Ask the database about writes hidden in the application's
         # functions.
         if wrote and self._lost_locks and self._call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-        # Remember whether a local rollback in this call released row locks. A locking read counts as a write, so
-        # testing ``wrote`` excludes only failed calls, whose locks the caller does not expect to last.
+        # Remember whether a local rollback in this call released row locks. Ignore failed calls, because the caller
+        # does not expect their locks to last. Here, ``wrote`` is equivalent to success, since a locking read counts as
+        # a write.
         if wrote and self.rolled_back_locking_read:
-            # The stricter levels prevent a lost update without the lock.
+            # REPEATABLE READ and SERIALIZABLE prevent lost updates even without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
 
         self._defer_if_tracking("CALL concordat.end_call()")
@@ -245,8 +248,9 @@ class PostgresBranch(Branch):
                 raise
 
             # The library cannot see a SET inside one of the application's stored functions, so an administrator can
-            # list the affected settings in the database. This error means that such a list exists. Begin again, this
-            # time saving those settings first. No application statement has run yet, so the retry is invisible.
+            # declare which settings those functions change. If any are declared, begin_branch raises LISTS_SETTINGS
+            # unless their values have been saved. Begin again, this time saving them first. No application statement
+            # has run yet, so the retry is invisible.
             self.database.lists_settings.set()
             self._abort()
             self._send_begin(isolation, then)
@@ -349,14 +353,16 @@ class PostgresBranch(Branch):
         state, last = self.state, self.database.last_receipts.get(self.lease.driver)
         is_sure_to_prepare = self._changed_rows or state.header.serializable
         # Save a round trip by deriving the receipt from the connection's previous one. A receipt has the form
-        # PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, in which PARTICIPANT and OWNER stay the same. mark_branch verifies it.
+        # PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, in which PARTICIPANT and OWNER stay the same. mark_branch verifies the
+        # derived receipt.
         if last and is_sure_to_prepare:
             participant, owner = last.partition("=")[0], last.split(":")[2]
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
 
-        # name_branch returns NULL if the branch only read. Checking for advisory locks is slow, so it does that only if
-        # ``may_lock`` is true.
+        # name_branch normally returns NULL if the branch only read. However, a branch that holds an advisory lock must
+        # be prepared, so that the lock lasts until the global commit. Looking for these locks is slow, so name_branch
+        # does so only if ``may_lock`` is true.
         even_if_only_read = str(self.is_prepared_even_if_only_read).lower()
         may_lock = str(self.is_writer or self._uses_session_locks).lower()
         receipt: str | None = self.query(f"SELECT concordat.name_branch({even_if_only_read}, {may_lock})")[0][0]
@@ -368,8 +374,8 @@ class PostgresBranch(Branch):
         self._end_transaction()
 
         # The check in ``_validation`` runs after the prepare, so a branch that fails it is still prepared, and blocks
-        # other serializable branches. Its run has failed, so it is safe to roll it back without waiting for the agent.
-        # An error here means that the prepare itself failed.
+        # other serializable branches. The run has failed, so the branch can safely be rolled back without waiting for
+        # the agent. Ignore errors, because there is nothing to roll back if the prepare itself failed.
         if self.receipt and self.state.header.serializable:
             with suppress(Exception):
                 self._end_prepared("ROLLBACK")
@@ -388,8 +394,8 @@ class PostgresBranch(Branch):
             release = "SELECT pg_catalog.pg_advisory_unlock_all()"
 
         # A pooler such as PgBouncer may switch to another session as soon as the transaction ends, but the locks must
-        # be released in this one. Either send both statements together, or keep a transaction open with AND CHAIN. AND
-        # CHAIN cannot be used if a failed prepare has already ended the transaction.
+        # be released in this one. Either send both statements together, or keep a transaction open with ROLLBACK AND
+        # CHAIN. The latter cannot be used if a failed prepare has already ended the transaction.
         if self._transferred_locks or self.lease.takes_batches:
             self._batch("ROLLBACK", release)
         else:

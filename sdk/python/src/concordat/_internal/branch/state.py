@@ -1,9 +1,9 @@
-"""The state of a run that a request shares with its branches.
+"""Run state that is shared between a request and its branches.
 
 A *run* is one execution of the caller's transaction function, and a *request* is the work done in that run by one
 handler or by the function itself. Raising an exception is not enough to stop a run from committing, because the
-application may catch it. Every failure is therefore also recorded here, and checked before further work and before the
-request *votes*, that is, gives its final answer on whether it can commit.
+application may catch it. Every failure is therefore also recorded here, where the library checks for it before doing
+further work and before the request *votes* (gives its final answer on whether it can commit).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class RunState:
 
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
-        # True if a branch has written in so many savepoints that PostgreSQL slows down. This triggers a warning.
+        # True if a branch has written in enough savepoints to slow down PostgreSQL. This triggers a warning.
         self.has_many_subtransactions = False
         # The databases that this run must no longer write to. Each was read at an isolation level that prevents lost
         # updates, in a branch that has since ended. A write in a new branch could overwrite a concurrent update without

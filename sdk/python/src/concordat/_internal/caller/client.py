@@ -95,7 +95,7 @@ class Client:
     ) -> Result[T]:
         """Run a function in a transaction, and commit unless it raises. If a transaction is active, join it.
 
-        The function is retried after a conflict, so defer side effects such as email with ``after_commit``.
+        The function is retried after a conflict, so use ``after_commit`` for side effects such as sending email.
 
         Args:
             function: Called without arguments. It must begin and commit its own local transactions.
@@ -108,19 +108,20 @@ class Client:
             hold: Let services keep their database transactions open between calls, so that the function can call a
                 service several times and read its own writes. Concurrent calls are sent one at a time.
             one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit there directly, without
-                a prepare and without the cluster. This is about twice as fast. The option has no effect if the run
-                calls a service, adds a payload, is serializable or has an ``id``, or in nested transactions and test
-                mode. ``Result.one_phase`` reports whether it was used. The cluster keeps no record of a one-phase
-                commit, so the transaction does not appear in ``get``, the console or the list of lost commits. After a
-                database failover, nothing stops the commit from going to a former primary that is still running. If the
-                response to the commit is lost, no callback runs, and you must check the data to learn the outcome.
+                a prepare and without the cluster. This is about twice as fast. The option has no effect in a nested
+                transaction, in test mode, or if the run calls a service, adds a payload, is serializable or has an
+                ``id``. ``Result.one_phase`` reports whether the run committed in one phase. The cluster keeps no record
+                of a one-phase commit, so the transaction does not appear in ``get``, the console or the list of lost
+                commits. After a database failover, nothing stops the commit from going to a former primary that is
+                still running. If the response to the commit is lost, no callback runs, and you must check the data to
+                learn the outcome.
             isolation: The isolation level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes
                 the transaction serializable across all its databases, relative to other transactions at that level.
                 Every route that the function calls must declare that level too. Serializable transactions conflict more
-                often, so allow retries, and trust their reads only after the commit. They need ``hold`` to continue
-                after a failed call, or to use one database in two calls. Using payloads, read replicas or work declared
-                as independent raises RollbackOnlyError, as does requesting SERIALIZABLE inside a weaker transaction.
-                See docs/guides/isolation.md for the exact guarantees.
+                often, so allow retries, and trust their reads only after the commit. Set ``hold`` if a serializable
+                transaction must continue after a failed call, or use the same database in two calls. RollbackOnlyError
+                is raised if a serializable transaction uses a payload, a read replica or the ``independent`` option, or
+                is nested in a transaction with weaker isolation. See docs/guides/isolation.md for the exact guarantees.
             timeout: The time limit for each run, at most 60 seconds.
             deadline: The total time limit for all runs and the commit, in seconds.
 
@@ -181,8 +182,9 @@ class Client:
         """Return the outcome of a transaction.
 
         Raises:
-            ClusterError: With the reason NOT_FOUND if the id is unknown. The cluster does not log runs that rolled back
-                before requesting a commit, that only read, or that committed in one phase.
+            ClusterError: The lookup failed. The reason is NOT_FOUND if the cluster has no record of the id. The cluster
+                does not log runs that rolled back before requesting a commit, that only read, or that committed in one
+                phase.
         """
         return drive(_begin(self, Threads(), Options(id, deadline=deadline)).get(id))
 

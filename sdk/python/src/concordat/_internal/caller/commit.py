@@ -59,8 +59,9 @@ class Committer:
     async def admit(self) -> tuple[str, str]:
         """Wait until the cluster has a leader. Return the required id prefix, and the current log index.
 
-        The run sends that index back as ``since``, so that the cluster can distinguish a new transaction from a retry
-        of one that it has forgotten.
+        The run's Submit includes that index as ``since``. The cluster eventually deletes the records of finished
+        transactions, so an unknown id could be either a new transaction or a very late retry. ``since`` lets the
+        cluster rule out a retry.
         """
         self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
         return self._start.body.get("id_prefix", ""), self._start.body["index"]
@@ -152,9 +153,9 @@ class Committer:
         self._attempts.requested_commit = None
         await run.close(commit=False)
 
-        # A failed one-phase commit leaves nothing to roll back, but still needs a Release. After a failover, a database
-        # refuses branches until the leader has checked it, and the Release tells the leader that a check may be needed
-        # (F3).
+        # A failed one-phase commit leaves nothing to roll back, but its cause may be a database failover. The new
+        # primary refuses branches until the leader has checked it for lost commits, so send a Release to tell the
+        # leader that this check may be needed (F3).
         may_have_left_branches = run.called or run.own_receipts()
         if may_have_left_branches or run.one_phase is OnePhaseOutcome.ROLLED_BACK:
             await self._release(run)
@@ -231,7 +232,7 @@ class Committer:
         self._attempts.requested_commit = None
         self.report.is_logged = False
 
-        # The cluster's error says whether a new run may succeed, for example after a database failover.
+        # The action is RETRY if a new run may succeed, for example when this run was refused after a database failover.
         if error.details.get("action") != "RETRY":
             self.report.note_failure("CLUSTER_ERROR")
             return error

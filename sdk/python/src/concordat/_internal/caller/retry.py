@@ -62,7 +62,7 @@ def _extend_message(error: Error, text: str) -> None:
 
 
 def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error:
-    """Return the exception for a failure. It replaces the function's own exception, which may be just a symptom."""
+    """Return the exception to raise in place of the function's own, which may be just a symptom of the failure."""
     error = failure.error(run.id)
     if raised:
         is_same_error = type(raised) is type(error) and str(raised) == str(error)
@@ -103,7 +103,7 @@ class Transaction:
         self._last_error: Error | None = None
 
     def complete(self, step: Step[T]) -> T:
-        """Execute the coroutine from ``run`` or ``submit`` on this thread, and never let an exception hide a commit.
+        """Execute the coroutine from ``run`` or ``submit`` on this thread, and report an interrupted commit.
 
         Suppose a task queue's time limit raises an exception from a signal handler just after the commit. The
         application would assume a rollback and repeat the work, so it must get an UnknownOutcomeError instead. A signal
@@ -191,7 +191,8 @@ class Transaction:
             except RetryError as retry:
                 error = self._last_error = retry.error
 
-            # Test mode can force one retry. Skip the deadline check for it, as the test may have paused in a debugger.
+            # Test mode can force one retry, to check that the function is safe to repeat. Ignore the deadline for that
+            # retry, because the test may have paused in a debugger.
             if self._attempts.in_test_mode and self._attempts.may_retry and not self._attempts.retries:
                 self._attempts.retries += 1
                 continue
@@ -215,10 +216,10 @@ class Transaction:
 
     @contextmanager
     def _starting_run(self) -> Iterator[None]:
-        """Wrap the requests to the cluster that precede a run.
+        """Report the previous run's error if the deadline prevents a retry from starting.
 
-        A retry that starts just before the deadline leaves these requests too little time. A ClusterError would then
-        wrongly suggest an outage, so raise the conflict that caused the retry instead.
+        Each run is preceded by requests to the cluster, which may time out if the deadline is close. A ClusterError
+        would then wrongly suggest an outage, so raise the conflict that caused the retry instead.
         """
         try:
             yield

@@ -66,7 +66,12 @@ class Run(Request):
     is_caller = True
 
     def __init__(self, attempts: Attempts, keys: Sequence[str], deadlocks: Deadlocks, id: str, since: str) -> None:
-        """``deadlocks`` lists the transactions that need a short lock timeout. ``since`` is the cluster's log index."""
+        """Initialize the run.
+
+        ``deadlocks`` names the transactions that are suspected of deadlocking, and therefore get a short lock timeout.
+        ``since`` is a position in the cluster's log, noted before the run. It keeps the cluster from mistaking a very
+        late retry of the commit request for a new transaction.
+        """
         options = attempts.options
         timeout = min(options.timeout, attempts.deadline - time.monotonic())
         if attempts.in_test_mode:
@@ -83,8 +88,8 @@ class Run(Request):
             min(timeout, options.timeout), age, attempts.may_retry, options.name in deadlocks
         )
 
-        # Build the header that calls to services will carry. An empty dictionary of tickets asks them to hold their
-        # branches open between calls.
+        # Build the header that calls to services will carry. Setting ``tickets`` to an empty dictionary, rather than
+        # None, asks the services to hold their branches open between calls.
         times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)
         self.in_test_mode = attempts.in_test_mode
         holds = options.hold and not self.in_test_mode
@@ -99,8 +104,9 @@ class Run(Request):
         # Set if the application's task is cancelled while the run is ending.
         self.cancelled = False
 
-        # An id chosen by the application works as an idempotency key only if the cluster logs the commit. A
-        # serializable run needs the prepare, because that is when its reads are checked for conflicts.
+        # Two options rule out a one-phase commit. An id chosen by the application works as an idempotency key only if
+        # the cluster logs the commit. A serializable run needs the prepare, because that is when its reads are checked
+        # for conflicts.
         needs_two_phases = options.id is not None or options.serializable
         self._allows_one_phase = options.one_phase_commit and not needs_two_phases and not self.in_test_mode
 
@@ -133,8 +139,8 @@ class Run(Request):
         """Run the checks that normally follow the prepare, since a one-phase commit cannot be undone afterwards."""
         self._run_final_checks()
 
-        # This may run on another thread. Recording the commit before reading ``cancelled`` guarantees that a concurrent
-        # cancellation either prevents the commit or sees it.
+        # This may run on another thread. Set ``requested_commit`` before reading ``cancelled``, so that a concurrent
+        # cancellation either prevents the commit or finds that it has been requested.
         self._attempts.requested_commit = RequestedCommit(self.id, in_one_phase=True)
         if self.cancelled:
             self.state.forbid("the transaction was cancelled")

@@ -32,7 +32,7 @@ class Tries:
     """Accumulates what is known about the failed tries of one request."""
 
     # Unlike the other fields, this is an option that the sender sets. If True, new transactions wait while this request
-    # is unanswered, because they would acquire locks and then probably get no decision either (L8).
+    # is unanswered. The cluster is probably down, so they would acquire locks and then be unable to commit (L8).
     stop_runs: bool = False
     # A failed try got as far as connecting to a node.
     sent: bool = False
@@ -193,8 +193,8 @@ class Cluster:
         found: Status | None = None
         errors = []
 
-        # Collect responses until the leader has answered. Only the leader reports "ready", but any other node that
-        # returns a Status can forward requests to it.
+        # Collect responses until the leader has answered. Only the leader reports "ready". Any other node that returns
+        # a Status is usable too, because it forwards requests to the leader.
         while probes and not (found and found.body.get("ready") and found.node is not failed):
             # Once a usable node is known, wait only briefly, so that a hung node does not delay every run.
             answered, probes = futures.wait(probes, 0.1 if found else None, futures.FIRST_COMPLETED)

@@ -1,8 +1,8 @@
 """The HTTP transport to the individual nodes of the cluster.
 
 A Node keeps idle connections to one URL, and sends each request exactly once (a *try*). The ``client`` module decides
-whether to resend. To do so, it must know whether a failed request may have reached the node, because a commit request
-may take effect even if its response is lost.
+whether to resend. A commit request can take effect even if its response is lost, so every error records whether the
+request may have reached the node.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class Status:
     def for_run(self, start: Status | None) -> Status:
         """Return the Status with which to send a run's request. ``start`` is the Status when the run began.
 
-        If this node belongs to an unrelated cluster, the request still names the run's original cluster, so that the
-        node rejects it.
+        A run must end in the cluster in which it began. If this node belongs to an unrelated cluster, the returned
+        Status keeps the original cluster's identity, so that the node rejects the request.
         """
         if start and start.body["cluster_id"] != self.body["cluster_id"]:
             return Status(self.node, start.body, self.asked)
@@ -117,7 +117,7 @@ class Node:
         return Status(self, body, asked)
 
     def send(self, path: str, body: bytes | None, headers: dict[str, str], timeout: float) -> Json:
-        """Send one request, and return its JSON response or raise TryError. It is a POST if it has a body."""
+        """Send one POST request, or a GET if there is no body. Return the JSON response, or raise TryError."""
         deadline = time.monotonic() + timeout
         try:
             connection = self._reuse() or self._connect(timeout)
@@ -192,7 +192,7 @@ class Node:
 
 
 def _verify_role(sock: socket.socket) -> None:
-    """Reject a server whose certificate belongs to a client or participant, since the same CA signs those too."""
+    """Reject a server that presents a client or participant certificate, which the nodes' CA also signs."""
     certificate: Any = sock.getpeercert() if isinstance(sock, ssl.SSLSocket) else {}
     for kind, name in certificate.get("subjectAltName", ()):
         # Concordat's certificates name their owner as spiffe://DOMAIN/ROLE/NAME.

@@ -38,11 +38,11 @@ class Transmission:
     """Describes a request that the adapter must send exactly once, without following redirects."""
 
     headers: dict[str, str]
-    """The headers to set. If the application might reuse its request object, set them on a copy."""
+    """The headers to set. Copy the request object first if the application might reuse it."""
     timeout: float
     """How long to wait for the response, in seconds."""
     ends_hold: bool = False
-    """If True, send an OPTIONS request with no body and only these headers to the original call's URL.
+    """If True, send an OPTIONS request to the original call's URL, with no body and no headers except ``headers``.
 
     This request ends the hold, and is sent after the original call has returned to the application.
     """
@@ -73,7 +73,7 @@ async def discard(answer: Answer[Any], read: bool = True) -> str:
 
 
 def _refusal(answer: Answer[Any]) -> ReceiptsHeader | None:
-    """Return the header if the service refused the transaction.
+    """Return the receipts header if the service refused the transaction, or None otherwise.
 
     Refusals are unsigned, because the service may not have our key. Anyone could forge one, so every parameter except
     the reason is ignored.

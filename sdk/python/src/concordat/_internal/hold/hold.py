@@ -11,8 +11,8 @@ A call uses the hold in this order:
 2. ``take`` gives the call a branch when its handler first uses that database.
 3. ``add_step`` takes the branches back, and ``leave`` admits the next call.
 
-The final request calls ``take_all`` to prepare the work, or ``drop`` to roll it back. If the handlers have called
-further services, those have *downstream* holds, which end together with this one.
+The final request calls ``take_all`` to prepare the work, or ``drop`` to roll it back. If the handlers have called other
+services, the holds in those services (the *downstream* holds) end together with this one.
 
 Each branch is wrapped in a Scheduler, which manages the application's local transactions. Every transfer of a branch
 between the hold and a request (``hand_over``) creates new objects and disables the old ones, so that sessions and
@@ -75,7 +75,7 @@ class Hold:
         report_rollback: Callable[[list[PendingCallback]], object],
         on_end: Callable[[Hold], None],
     ) -> None:
-        """Create a hold that its first call has already entered.
+        """Create a hold on behalf of its first call, which gets exclusive use without calling ``enter``.
 
         ``first`` is that call's state, whose timeout applies to the whole hold. ``report_rollback`` receives the
         callbacks of steps that are rolled back. ``on_end`` unregisters the hold.
@@ -168,9 +168,9 @@ class Hold:
     def drop(self, state: RunState) -> HeldWork:
         """Transfer all held work to the request that will roll it back. That request must then call ``end``.
 
-        The run may continue afterwards, and base a write on what the hold has read. That write would run in a new
-        branch, where the database cannot prevent a lost update. While rolling back, the request therefore identifies
-        the databases at risk, and reports them to the caller.
+        The run may continue afterwards, and base a write on data that was read in the hold. The read and the write
+        would be in different branches, so the database could not prevent a lost update. The request therefore tells the
+        caller which databases are at risk, and the caller fails the run if it writes to one of them.
         """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
@@ -178,8 +178,9 @@ class Hold:
             if was_idle:
                 return self._take_work(state)
 
-        # The hold has already ended, or a call is still using its branches. Either way, the branches cannot be asked
-        # what they have read. A lost update could go undetected, so the run must not continue.
+        # The hold has already ended, or a call is still using its branches. Either way, the library cannot query the
+        # branches to find out which databases are at risk. A lost update could go undetected, so the run must not
+        # continue.
         state.fail(lost_hold(_ENDED))
         return HeldWork()
 
@@ -206,7 +207,7 @@ class Hold:
         callbacks: list[PendingCallback],
         begun_holds: list[RemoteHold],
     ) -> str | None:
-        """Record a finished request as a step, moving the branches that have begun from ``schedulers`` to the hold.
+        """Record a finished request as a step, and move its open branches from ``schedulers`` to the hold.
 
         Return the step's name, or None if there is nothing to hold.
         """
@@ -228,7 +229,7 @@ class Hold:
         return step.name
 
     def _take_back(self, state: RunState, schedulers: dict[Database, Scheduler]) -> None:
-        """Move the request's branches to the hold. A connection that never began a transaction stays behind."""
+        """Move the request's branches to the hold, skipping any that never began a database transaction."""
         with state.mutex:
             if state.failure:  # the request's timeout handler may be closing the branches
                 return

@@ -4,15 +4,16 @@ When a service keeps a database transaction open between calls (a *hold*), every
 has the connection (the *holder*).
 
 gunicorn and uvicorn workers share one port, so a load balancer cannot choose among them. Each worker that owns holds
-therefore also listens on a Unix socket. The socket's name consists of a hash and the holder's name. The hash covers the
-service and the address on which the request arrived, so a request is never forwarded to a different service, even one
-with the same name.
+therefore also listens on a Unix socket. The socket's name consists of a hash and the holder's name. The hash covers
+both the service and the address on which the request arrived, so a request is never forwarded to a different service,
+even one with the same name.
 
 Each connection carries one request. The response consists of the status and headers, the body chunks, and a final None.
 All values are serialized with ``marshal``, which is safe because only the current user can access the socket directory.
 
 A socket's modification time is set in the future, to the time when its worker's last hold expires. The other workers
-can thus check cheaply whether a hold may exist, in which case they keep a thread free to forward its calls.
+can thus check cheaply whether that worker may still have a hold. If so, they keep a thread free for forwarding calls to
+it.
 """
 
 from __future__ import annotations

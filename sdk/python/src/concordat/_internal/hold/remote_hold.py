@@ -5,10 +5,10 @@ identifies the work so far. After the last call, the library sends the service a
 tickets, and gets back receipts for the prepared branches. After a failure, a similar request *drops* the hold, which
 rolls it back. See rule H5 in docs/design/libraries/hold.md.
 
-A run may continue after a drop. Suppose that the hold read a balance at an isolation level that prevents lost updates
-(a *protected read*), and a later call writes the new balance. That write would be in a new transaction, and could
-overwrite a concurrent update unnoticed. The response to a drop therefore lists the databases with protected reads, and
-the run fails if it writes to one of them.
+A run may continue after a drop. Suppose that a call in the hold reads a balance at an isolation level that prevents
+lost updates (a *protected read*). The hold is then dropped, and a later call writes the new balance. That write would
+be in a new transaction, and could overwrite a concurrent update unnoticed. The response to a drop therefore lists the
+databases with protected reads, and the run fails if it writes to one of them.
 """
 
 from __future__ import annotations
@@ -109,8 +109,8 @@ class RemoteHold:
             # The value "none" (no receipts) confirms the rollback.
             return set(outcome.reads) if outcome and outcome.value == "none" else None
 
-        # Errors can be ignored. If the service is unreachable, the agents release the hold's locks by terminating its
-        # database sessions when the run ends (H8).
+        # Errors can be ignored. If the service is unreachable, the agents terminate the hold's database sessions when
+        # the run ends, which releases its locks (H8).
         with suppress(Exception):
             return await runtime.delegate(self._exchange.runtime, send())
         return None

@@ -4,8 +4,8 @@ A *local* transaction is one that the application begins itself. It appears to h
 savepoint in the branch, the request's one real transaction in that database. See rule L1 in
 docs/design/libraries/localtx.md.
 
-Two transactions on one connection cannot lock each other out, and rolling back one would undo the other. Therefore only
-one of them, the *current* transaction, has savepoints. For example, with two open transactions A and B:
+Locks do not isolate two local transactions that share a connection, and rolling back one could undo the other's work.
+Therefore only one of them, the *current* transaction, has savepoints. For example, with two open transactions A and B:
 
 1. A reads, and becomes current.
 2. B updates a row. A has nothing to undo, so A is *suspended*: its savepoints are released, and will be set again if it
@@ -97,9 +97,9 @@ class Scheduler:
 
             is_current = transaction is self.savepoints.current
 
-            # After an error, PostgreSQL rejects the rest of a transaction's statements. If this transaction failed
-            # while reading beside a writer, the library has already cleared the error by rolling back the read, so it
-            # must reject the statement itself.
+            # After an error, PostgreSQL rejects the rest of a transaction's statements. But if the error came from a
+            # read beside a writer, the library has already rolled that read back, and PostgreSQL accepts statements
+            # again. The library must then reject them itself.
             if transaction.aborted and not is_current:
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
@@ -143,7 +143,8 @@ class Scheduler:
         """End the request's local transactions, and give the enclosed block exclusive use of the connection.
 
         This precedes the prepare. If the request succeeded, first wait for any transaction that has a statement in
-        progress. A transaction that is still open after that is rolled back, which fails the run if it has written.
+        progress. A transaction that is still open after that is rolled back, and the run fails if this discards any
+        writes.
         """
         for transaction in self._sending.copy() if succeeded else ():
             self._await_end(transaction)
@@ -162,10 +163,10 @@ class Scheduler:
         """Leave a held branch ready for the next call, and return whether this call wrote."""
         wrote = self.branch.end_call(self.ending_transactions(succeeded), succeeded)
 
-        # Consecutive SELECTs share a savepoint, so rolling back a failed one could undo a hidden write by an earlier
-        # one. SharedReads therefore fails the run if the database then reports a write that the library did not know
-        # about. Record this call's writes, so that they do not trigger that check in a later call. A failed call counts
-        # too, because the database also reports writes that were rolled back.
+        # Tell SharedReads about this call's writes, so that a later call does not mistake them for side effects of a
+        # SELECT. Consecutive SELECTs share a savepoint, so rolling back a failed one also undoes any side effects of
+        # the others. To detect this, SharedReads asks the database whether the branch has ever written. The answer
+        # includes writes that were rolled back, so failed calls must be recorded too.
         if wrote or not succeeded:
             self._history.shared_reads.note_possible_write()
         return wrote

@@ -82,8 +82,8 @@ class Savepoints:
             self.note_silent_rollback(transaction)
 
         # Record a rollback in the scope. The request then cancels the transaction's after-commit callbacks, and fails
-        # the run if a service called inside the transaction wrote. Read-only transactions are exempt, because they
-        # often end with ROLLBACK even when they succeed.
+        # the run if the transaction included a call in which another service wrote data. Read-only transactions are
+        # exempt, because they often end with ROLLBACK even when they succeed.
         if transaction.scope:
             transaction.scope.rolled_back |= not committed and not transaction.read_only
             transaction.scope.close()
@@ -112,7 +112,7 @@ class Savepoints:
     # Operations called by ``overlap.Scheduler``, which already holds the branch's lock.
 
     def begin_branch(self, transaction: LocalTransaction) -> None:
-        """Begin the branch if necessary. If every statement needs a savepoint, send the first one along with BEGIN."""
+        """Begin the branch if necessary. In PostgreSQL, send the first SAVEPOINT along with BEGIN."""
         sets_savepoint = not self._branch.is_open and self._dialect.error_aborts_transaction
         then = ["SAVEPOINT concordat_0"] if sets_savepoint else []
         self._branch.begin(transaction.isolation, single_statement=not transaction.scope, then=then)
@@ -160,9 +160,8 @@ class Savepoints:
         if "write" in statement.traits and not statement.is_locking_read:
             transaction.kept_writes += 1
 
-        # A session-level SET also affects the request's other open connections, which share this session. Record the
-        # change so that the library can detect this interference, unless the SET is known to have left the values as
-        # they were.
+        # A session-level SET also affects the request's other open connections, which share this session. Unless the
+        # values are known to be unchanged, record the SET so that the library can detect this interference.
         if "session" in statement.traits:
             self._branch.keep_settings(statement)
             if values_before is None or values_before != self._settings.session_values(statement):
@@ -226,8 +225,9 @@ class Savepoints:
     def _commit(self, transaction: LocalTransaction) -> None:
         """Release the transaction's savepoint, unless a real transaction would not have been allowed to commit."""
         # Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
-        # database would reject A's write as a lost update. Here it sees only one transaction, so the library must do
-        # the check: B's commit marks A as ``stale`` (below), and a stale transaction must not commit writes.
+        # database would reject A's write as a lost update. Here, A and B are part of the same database transaction, so
+        # the library must do the check: B's commit marks A as ``stale`` (below), and a stale transaction must not
+        # commit writes.
         if transaction.stale and self.has_written(transaction) and self._branch.prevents_lost_updates():
             raise forbid_overlap(
                 self._state,
@@ -258,8 +258,9 @@ class Savepoints:
                 # can still report the writes.
                 self.has_written(transaction)
 
-        # In PostgreSQL, this rollback releases the locks of a SELECT FOR UPDATE. In a hold, the caller may expect them
-        # to last until its next call, so record their release: a write in that call could be a lost update.
+        # In PostgreSQL, this rollback releases the locks of a SELECT FOR UPDATE. If the branch is held open between
+        # calls, the caller may assume that the rows are still locked, and overwrite a concurrent update in its next
+        # call. Record the release so that the library can detect this risk.
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
         self._branch.rolled_back_locking_read |= only_locked
         self._undo(transaction, 0)

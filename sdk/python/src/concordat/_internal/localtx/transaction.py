@@ -44,8 +44,8 @@ class Savepoint:
     """A savepoint that the application set inside a local transaction."""
 
     name: str
-    # Records whether the savepoint was rolled back. Service calls and callbacks that originate inside the savepoint
-    # refer to this scope, because a database rollback does not undo them.
+    # Records whether the savepoint was rolled back. A database rollback does not undo the service calls made or the
+    # callbacks registered inside the savepoint, so the library uses this scope to find out which ones are affected.
     scope: Scope
     # The number of writes that the transaction had made when the savepoint was set.
     earlier_writes: int
@@ -65,8 +65,7 @@ class LocalTransaction:
     """
 
     checkout: Checkout
-    # Records whether the transaction was rolled back; see Savepoint.scope. None for an
-    # autocommit statement.
+    # Records whether the transaction was rolled back; see Savepoint.scope. None for an autocommit statement.
     scope: Scope | None
     isolation: Isolation | None = None
     read_only: bool = False
@@ -79,7 +78,7 @@ class LocalTransaction:
     # In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write.
     counters: object = None
     # True once the transaction has sent a write, which makes its savepoint a PostgreSQL subtransaction. The library
-    # counts these, and warns when there are enough to slow down the server.
+    # counts subtransactions, and warns when there are enough to slow down the server.
     sent_write: bool = False
     # True for a simple autocommit SELECT. Consecutive SELECTs of this kind reuse one savepoint.
     shares_savepoint: bool = False

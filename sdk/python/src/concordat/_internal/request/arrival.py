@@ -1,8 +1,8 @@
 """Collects what the library needs to know about an incoming request and the WSGI or ASGI server that received it.
 
-The server matters when a service keeps a database transaction open between calls (a *hold*). First, a thread must stay
-free for the next call, so the library needs the number of threads. WSGI does not expose that number, and the
-application must declare it.
+The server matters for two reasons when a service keeps a database transaction open between calls (a *hold*). First, a
+thread must stay free for the next call, so the library needs to know the number of threads. WSGI does not expose that
+number, so the application must declare it.
 
 Second, a call that reaches the wrong worker process should be forwarded to the one with the open transaction. That is
 safe only if no application middleware has run yet, because any state that it set up would be lost. Neither WSGI nor
@@ -48,8 +48,8 @@ _HIDDEN = "concordat.transaction"
 def hide_header(request: MutableMapping[str, Any]) -> None:
     """Remove the transaction header from a WSGI environ or an ASGI scope, before the application sees it.
 
-    If a handler forwarded it along with the other headers, the next service would prepare its work, but the library
-    would not collect the receipts, so that work would never commit.
+    A handler might otherwise copy the header into an outgoing request that bypasses the library. The called service
+    would prepare its work, but nothing would collect the receipts, so that work would never commit.
     """
     if "HTTP_CONCORDAT_TRANSACTION" in request:
         request[_HIDDEN] = request.pop("HTTP_CONCORDAT_TRANSACTION")

@@ -34,8 +34,8 @@ from .serializable import check_confirmation, forbid_success
 
 R = TypeVar("R")
 
-# These redirects mean that the request must be handled at another URL, so they need no receipts. In contrast, a handler
-# often sends 302 or 303 after writing to its database.
+# These statuses mean that the request was not processed and must be sent to another URL, so the response needs no
+# receipts. In contrast, a handler often sends 302 or 303 after writing to its database.
 REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
 REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
 
@@ -119,7 +119,7 @@ class OutgoingCall:
             raise
 
     def _note_error(self, kind: type[BaseException]) -> None:
-        """Fail the run if the call raised after its writes were accepted.
+        """Fail the run if the call raised an exception after the service's writes were added to the transaction.
 
         The application believes that the call failed, and might repeat the write or continue as if it had not happened.
         """
@@ -283,8 +283,9 @@ class OutgoingCall:
             await exchange.runtime.until(self._queue_entry, request.state.remaining())
             request.state.check()
 
-        # An earlier call may have begun a hold, been redirected, and then failed at the new URL. Roll that hold back
-        # first, because this call may need the rows that it has locked.
+        # An earlier call may have left an unwanted hold: the service wrote data and responded with a redirect, but the
+        # request to the new URL failed. Roll that hold back first, because this call may need the rows that it has
+        # locked.
         await drop_and_continue(request.state, request.unwanted_holds, exchange.runtime)
         request.state.check()
         return request.tickets | self._work.tickets
@@ -300,10 +301,10 @@ class OutgoingCall:
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
-            # The service could not begin a branch, because the run already has one in that database. If the request has
-            # no receipt for the existing branch, the caller assumes that a proxy duplicated the call, and retries the
-            # run. But this call may itself have created that branch, as when a POST writes and then redirects to a GET.
-            # Record the POST's receipts to prevent a retry, which would fail in the same way.
+            # The service could not begin a branch, because the run already has one in that database. This call may have
+            # created that branch itself, as when a POST writes and then redirects to a GET, so record the receipts that
+            # it has collected so far. Without a receipt for the branch, the caller would assume that a proxy had
+            # duplicated the call. It would then retry the run, only to fail in the same way.
             self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:

@@ -88,9 +88,9 @@ def independent() -> None:
     Independent calls block on each other's locks, cannot see each other's writes, and can lose updates. Prefer the
     caller's ``hold`` option where possible.
 
-    Call this function before the first statement. If the caller uses the same database as a service, both must call
-    ``independent()``. Outside a transaction, the function does nothing. To apply it to a whole route, use the route's
-    ``independent`` option.
+    Call this function before the first statement. If the transaction's caller uses the same database as a service, both
+    must call ``independent()``. Outside a transaction, the function does nothing. To apply it to a whole route, use the
+    route's ``independent`` option.
 
     Raises:
         RollbackOnlyError: The transaction is serializable.
@@ -108,7 +108,7 @@ def independent() -> None:
 
 
 def add_payload(participant: str, payload: object) -> None:
-    """Add a branch whose work the cluster sends to ``participant``. The payload can be any JSON-serializable value.
+    """Add a payload for the cluster to send to ``participant``. It can be any JSON-serializable value.
 
     Raises:
         NoTransactionError: No transaction is active.
@@ -121,5 +121,6 @@ def add_payload(participant: str, payload: object) -> None:
         raise request.state.forbid(PAYLOAD_REFUSAL)
     request.add_payload(participant, payload)
 
-    # Rolling back a local transaction does not remove the payload, so such a rollback must now fail the run.
+    # Rolling back a local transaction does not remove the payload, so the run must fail if an enclosing local
+    # transaction rolls back later.
     request.note_remote_write(list(request.open_scopes))

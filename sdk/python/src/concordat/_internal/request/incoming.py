@@ -1,9 +1,9 @@
 """The life cycle of an incoming request that has joined a transaction, from its handler to its response (L2).
 
-Normally a successful request is prepared, and the response header lists the receipts that prove it. A failed request is
-rolled back. If the caller asked for a *hold*, the database transactions stay open for further calls instead. The hold
-records this call as a *step*, and the header carries a *ticket* that names the step. The next call presents the ticket
-to continue from that step.
+Normally, a successful request's branches are prepared, and the response header lists their receipts. A failed request
+is rolled back. If the caller asked for a *hold*, the database transactions stay open for further calls instead. The
+hold records this call as a *step*, and the header carries a *ticket* that names the step. The next call presents the
+ticket to continue from that step.
 
 A service is never told the outcome. If the handler registered callbacks, the service polls the database for the outcome
 of one prepared branch, the *watched* branch.
@@ -96,7 +96,8 @@ class IncomingRequest:
     def context(self) -> Iterator[None]:
         """Return a context manager in which to run the application's code.
 
-        Use it while generating a streamed body too, or statements made there would commit outside the transaction.
+        Also use it around code that generates a streamed body. Otherwise, that code's SQL statements would commit
+        outside the transaction.
         """
         with Bound(self._request), self._span.current():
             yield
@@ -153,14 +154,14 @@ class IncomingRequest:
                     )
                 watched = self._check_success(status) if succeeded else None
 
-                # A failed handler's branches must never be prepared. The check above lets a failed handler through if
-                # it only read, which is normally safe because read-only branches are not prepared. A serializable run
-                # does prepare them, so roll them back explicitly.
+                # A failed handler's branches must never be prepared. The check above tolerates an exception from a
+                # handler that only read, which is normally safe because read-only branches are not prepared. A
+                # serializable run prepares even read-only branches, so roll them back explicitly.
                 must_roll_back = self._exception is not None and request.header.serializable and not request.hold
                 outcome = await self._settle(succeeded and not must_roll_back, watched)
 
             # Without a response header, the caller will never receive this call's ticket. Remove the call from the
-            # hold, or a branch that it began would stay open and block the caller's next attempt.
+            # hold. Otherwise, any branch that the call began would stay open and block the caller's next attempt.
             if request.hold and not responds:
                 await request.hold.forget(earlier_steps)
         finally:
@@ -216,7 +217,7 @@ class IncomingRequest:
 
         if prepared and watched:
             self.callbacks_done = holder.spawn_callbacks(request.runtime, self._watch(watched))
-        elif not prepared:  # if the request was held successfully, its callbacks have moved to the hold
+        elif not prepared:  # a successful call in a hold has already moved its callbacks to the hold
             self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
         # A database cannot prevent a lost update if the run reads in one branch and later writes in another. The caller
@@ -364,8 +365,8 @@ def current_incoming() -> IncomingRequest | None:
 def report_exception(error: BaseException) -> None:
     """Report that the current request's handler raised an exception which the framework will catch.
 
-    The handler's work is then incomplete. If it left anything to commit and the response is nevertheless successful,
-    the run fails. Outside a transactional request, this function does nothing.
+    The handler's work is then incomplete. If the handler left anything to commit and the response is nevertheless
+    successful, the run fails. Outside a transactional request, this function does nothing.
     """
     if (incoming := current_incoming()) and error is not incoming._older_exception:
         incoming._exception = error

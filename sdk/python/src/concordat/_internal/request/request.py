@@ -74,8 +74,8 @@ class Request:
         self.id = header.id
         self.state = RunState(runtime, header, keys, isolation, limit)
         self.state.in_caller = self.is_caller
-        # A service tells its caller which databases it has read, so that the caller can detect a later write that could
-        # lose an update (see ``check_protected_reads``). This is unnecessary when a hold is being prepared, because no
+        # A service tells its caller which databases it has read, because a later write to one of them could cause a
+        # lost update (see ``check_protected_reads``). This is unnecessary when a hold is being prepared, because no
         # write can follow. It is also unnecessary in a serializable run, where even read-only branches are prepared and
         # checked for conflicts.
         self.state.reports_reads = not self.is_caller and header.end != "prepare" and not header.serializable
@@ -100,7 +100,7 @@ class Request:
         # The tickets that this request's calls returned. A service passes them back to its own caller.
         self.changed_tickets: Tickets = {}
         self.begun_holds: list[RemoteHold] = []  # downstream holds that this request must prepare or drop
-        self.unwanted_holds: list[RemoteHold] = []  # holds to drop because following their redirect failed
+        self.unwanted_holds: list[RemoteHold] = []  # holds to drop because the call failed after a redirect
         # With holds, calls wait in this queue, because each needs the tickets that the previous one returns.
         self.call_queue = WaitQueue()
 
@@ -136,8 +136,9 @@ class Request:
                 held, step = (hold.take(self.state, database), hold.next_step) if hold else (None, None)
                 self.schedulers[database] = held or Scheduler(new_branch(self.state, database, step, self.in_test_mode))
 
-                # Note whether another pool in use leads to the same database. If so, the database will refuse the
-                # second branch, and the error message should name the other pool as the cause.
+                # Note whether the request or its hold already uses another pool for the same database. If so, the
+                # database will refuse the run's second branch, and the error message should name the other pool as the
+                # cause.
                 used = [*self.schedulers, *(hold.databases() if hold else ())]
                 self.schedulers[database].branch.twin = next(filter(database.is_twin_of, used), None)
             scheduler = self.schedulers[database]
@@ -292,8 +293,8 @@ class Request:
             # Check again: ``end_call`` waits for other threads' local transactions, and one may have rolled back.
             self._run_final_checks()
 
-        # If a failed request wrote in other services, those writes must not commit. Withhold their tickets, and let
-        # _conclude drop the holds that the request began.
+        # If the request failed, any writes by the services that it called must not commit. Withhold those services'
+        # tickets, and let _conclude drop the holds that the request began.
         tickets: Tickets = {}
         holds: list[RemoteHold] = []
         with self.state.mutex:
@@ -324,8 +325,8 @@ class Request:
         """Reject all further statements and calls."""
         with self.state.mutex:
             self.state.ended = True
-            # An unfinished call may already have returned data, for example in a redirect. Its service's reads will not
-            # be checked for serialization conflicts.
+            # An unfinished call may already have returned data, for example in a redirect. The reads that produced this
+            # data will not be checked for serialization conflicts.
             self.has_unvalidated_reads |= self.calls_in_progress > 0
             if succeeded and self.calls_in_progress:  # the call's receipts would arrive too late
                 self.state.forbid("a call is still in progress: wait for all calls before you return")
@@ -370,10 +371,10 @@ class Request:
             )
 
     async def _conclude(self, succeeded: bool) -> bool:
-        """Make the request's result final, and roll back unless it is a success."""
-        # Roll back any downstream holds that this request is still responsible for. A service waits for the rollbacks,
-        # whose responses list the databases that were read. The caller needs that list for ``check_protected_reads``,
-        # because it may continue after this request fails.
+        """Make the request's result final, and roll back if the request has failed."""
+        # Roll back any downstream holds that this request is still responsible for. A service waits for the responses,
+        # because they list the databases that the holds read. Its caller may continue the run even if this request
+        # fails, and then needs that list for ``check_protected_reads``.
         if not self.is_caller:
             await drop_and_continue(self.state, self.unwanted_holds, self.runtime)
             await drop_and_continue(self.state, self.begun_holds, self.runtime)

@@ -1,10 +1,10 @@
 """Checks that every service in a serializable transaction upholds that isolation level.
 
-A serializable transaction may commit only if no other transaction has overwritten the data that it read. Making sure of
-that is called *validating* the reads. It works only for prepared branches: in PostgreSQL the library runs a check after
-the prepare, and in MariaDB and MySQL the prepared branch keeps its read locks.
+A serializable transaction may commit only if no other transaction has overwritten the data that it read. Enforcing this
+condition is called *validating* the reads. Validation works only for prepared branches: in PostgreSQL the library runs
+a check after the prepare, and in MariaDB and MySQL the prepared branch keeps its read locks.
 
-Failed calls leave a gap. For example:
+This leaves a gap, because a branch that is rolled back after a failed call is never prepared. For example:
 
 1. The caller sends GET /users/ann. The service finds no such user, responds with 404, and rolls back its branch.
 2. Another transaction creates that user.
@@ -12,10 +12,9 @@ Failed calls leave a gap. For example:
    no database notices the conflict.
 
 To close the gap, a service adds the flag ``serializable`` to its response header only if all its reads will be
-validated. The flag is called the *confirmation*. The service decides whether to send it with ``confirms_level``, and
-the receiver looks for it with ``check_confirmation``. After a response without the flag, the receiver's work can no
-longer commit. This also catches responses from gateways, and from libraries that do not support serializable
-transactions.
+validated. The flag is called the *confirmation*. In the service, ``confirms_level`` decides whether to send it. On the
+calling side, ``check_confirmation`` looks for it. If the flag is missing, the request that made the call can no longer
+commit. This also catches responses from gateways, and from libraries that do not support serializable transactions.
 
 See rule L17 in docs/design/serializable.md.
 """
@@ -123,8 +122,8 @@ def confirms_level(request: Request, keeps_work: bool) -> bool:
     reads are validated in both cases. If it is False, the request was rolled back, and the response can be confirmed
     only if the request cannot have read anything: it used no database and called no service.
 
-    A request that has itself received an unconfirmed response never confirms its own, because its result may be based
-    on unvalidated reads.
+    If one of the request's own calls returned without the confirmation, the result is always False, because the
+    request's response may be based on unvalidated reads.
     """
     had_work = bool(request.schedulers) or request.called
     return request.header.serializable and not request.has_unvalidated_reads and (keeps_work or not had_work)

@@ -177,8 +177,8 @@ class Service:
             - None for an ordinary request, or if the route ignores transactions. Run the handler inside
                 ``concordat.outside()``, because the server may have leaked another request's context.
 
-        If a request without the header arrives while an outer middleware is serving it in a transaction, the middleware
-        has been installed twice, and the run fails.
+        The run fails if the middleware is installed twice, that is, if an outer Concordat middleware is already serving
+        this request in a transaction. This is detected even if the outer middleware has removed the header.
         """
         if arrival is None:
             return self._ordinary(method.upper(), path)
@@ -191,7 +191,7 @@ class Service:
         return await self._begin(Asyncio(), method.upper(), path, arrival)
 
     async def astop(self) -> None:
-        """Roll back all holds, and wait for pending callbacks. A synchronous service does this at process exit.
+        """Roll back all holds, and wait for pending callbacks. In a synchronous service, this is automatic at exit.
 
         Call this after the server has stopped accepting requests, and before the application closes its pools.
         """
@@ -432,8 +432,8 @@ class _Admission:
     async def _drop_hold(self, step: str) -> Reply:
         """Roll back a hold at the sender's request.
 
-        The reply lists the hold's *protected reads*: the databases that it read at an isolation level that prevents
-        lost updates. That guarantee ends with the rollback, so the run must not write to them afterwards.
+        The reply lists the hold's *protected reads*: the databases in which its isolation level protected it against
+        lost updates. That protection ends with the rollback, so the run must not write to those databases afterwards.
         """
         request = self._new_request(holding=False)
         if hold := self.holder.find(self.header, step):

@@ -106,8 +106,9 @@ class Failure:
     def for_later_work(self) -> Failure:
         """Return the failure to raise when the application attempts more work in the failed run.
 
-        For a conflict, the original database error is omitted. Otherwise a handler that retries its local transaction
-        after every serialization failure would loop forever.
+        For a conflict, the original database error is omitted. Some handlers retry their local transaction whenever
+        they see a serialization failure. Because no retry can succeed in a failed run, they would loop forever if they
+        kept receiving that error.
         """
         if self.kind is not ConflictError or not self.cause:
             return self

@@ -63,7 +63,7 @@ def _split(header: str) -> tuple[str, str] | None:
 class Signature:
     """A request's signature.
 
-    It is included in the response's signature, so a response cannot be replayed for another call.
+    The response's signature covers this one, so a response cannot be replayed for another call.
     """
 
     key: str = field(repr=False)
@@ -141,7 +141,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
 
     header = _parse(signed)
 
-    # Reject an expired header, and one that expires later than the maximum timeout and clock skew can explain.
+    # Reject a header that has expired, or that expires later than the maximum timeout and clock skew allow.
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "

@@ -14,8 +14,8 @@ A lent connection is not tied to any thread. If the wrapper is closed during the
 branch continues, and closes the connection when it ends. If the branch is to stay open between calls (a *hold*), the
 loan is detached from the start, because the thread serves other requests in the meantime.
 
-The only supported way to customize a wrapper is the ENGINE setting, but extensions need that setting for themselves.
-The library instead adds a mixin to each wrapper's class.
+Django's only supported way to customize a wrapper is to name a custom backend in the ENGINE setting, but extensions
+such as django-tenants already use that setting. The library instead adds a mixin to each wrapper's class.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ def check_databases() -> None:
         if entry.get("CONCORDAT", {}).get("OUTSIDE") or entry["ENGINE"] == "django.db.backends.dummy":
             continue
 
-        # Use a throwaway wrapper that never connects, because the server may still fork or switch to greenlets.
+        # Use a throwaway wrapper that never connects. The server may still fork or switch to greenlets, and its workers
+        # must not inherit a wrapper or connection from startup.
         wrapper: Any = connections.create_connection(alias)
         try:
             database = _Alias(wrapper)
@@ -198,7 +199,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         self._concordat_dialect = _DIALECTS.get(self.vendor, UNSUPPORTED)
         # The outstanding loan of this wrapper's connection, or None if nothing is lent or the loan was detached.
         self._loan: _Loan | None = None
-        self._loan_lock = threading.RLock()  # another thread may return the loan
+        self._loan_lock = threading.RLock()  # another thread may return the lent connection
         self._last_request: Request | None = None  # the library's Request that last used this wrapper, if any
         # The SET statements that ran on the wrapper's own connection outside a run. In a hold, later calls use the
         # first call's connection instead of their own, so the library must know which settings each call expects.
@@ -261,8 +262,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
             return
 
         super().close()
-        # That closed only the run's connection. Close the one that the wrapper uses outside the run too, because a
-        # thread that is exiting calls close only once.
+        # The call above closed only the run's connection proxy. An exiting thread calls ``close`` only once, so also
+        # close the connection that the wrapper uses outside the run.
         with Bound(OUTSIDE):
             if not self.in_atomic_block:
                 self.close()
@@ -295,8 +296,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
         if current():  # omit the other arguments, which can make SQLite (in test mode) send a real BEGIN
             super().set_autocommit(autocommit)
         else:
-            # Django switches autocommit at both ends of an outermost atomic block. Start a new list of rollback hooks,
-            # and run any that are due from the transaction that has just ended.
+            # Django switches autocommit at both ends of an outermost atomic block. Start a new list of rollback hooks.
+            # If a transaction has just ended, run the hooks for any work that it rolled back.
             ended, self._rollback_hooks = self._rollback_hooks, RollbackHooks()
             super().set_autocommit(autocommit, *args, **options)
             ended.run()
@@ -392,15 +393,16 @@ class _Mixin(_Backend):  # type: ignore[misc]
 def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
     """Fail the run if the wrapper is already in a transaction.
 
-    The run could not see that transaction's writes, would wait for its locks, and would not roll back with it.
+    The branch would be a separate database transaction. It would not see the open transaction's writes, could block on
+    its locks, and would not roll back with it.
     """
     is_open = wrapper.in_atomic_block
     if wrapper.connection is not None:
         is_open = is_open or wrapper._concordat_dialect.is_in_transaction(wrapper.connection)
 
     if request.in_test_mode:
-        # Django's TestCase wraps each test in atomic blocks, which are allowed. If the innermost block is not one of
-        # those, the application opened it, and the same code would fail in production.
+        # Allow the atomic blocks that Django's TestCase opens around each test. Reject a block that the application
+        # opened inside them, because the same code would fail in production.
         from_test_case = [getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks]
         is_open = any(from_test_case) and not from_test_case[-1]
 
@@ -459,9 +461,9 @@ class _Loan:
         self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
         if request.hold:
             self.lease.pooled = FirstSession(wrapper, was_open)
-            # The application has run a SET on this connection, and will probably undo it when the request ends. By then
-            # the hold owns this connection, so the reset will go to a different one. This connection would keep the
-            # setting, so discard it when the hold ends.
+            # If the application has run a SET on this connection, it will probably reset the setting when the request
+            # ends. By then the connection belongs to the hold, so the reset will run on a different connection. Discard
+            # this one when the hold ends, so that the setting does not leak to another request.
             if self._session_changes:
                 self.lease.release = self._discard
 
@@ -477,9 +479,9 @@ class _Loan:
         # return to the pool.
         if wrapper._loan_lock.acquire(blocking=False):
             try:
-                # If outside work has opened a second connection meanwhile, swap the lent connection back in only if the
-                # second is idle. That is certain only when this code runs on the wrapper's own thread and no
-                # transaction is open.
+                # Outside work may have opened a second connection during the loan. Swap the lent connection back in
+                # only if the second one is known to be idle, meaning that no transaction is open, and this code is
+                # running on the wrapper's own thread.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
@@ -498,7 +500,7 @@ class _Loan:
         self._database.discard(self.lease.connection)
 
     def _note_loss(self) -> None:
-        """Prevent retries after the caller loses its connection, because they would run without its settings."""
+        """Disable retries if the caller's connection is lost, because a new one would lack its session settings."""
         if self.lease.borrowed:
             self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
 
@@ -560,7 +562,7 @@ def _database(wrapper: _Mixin) -> _Alias:
     # Some applications switch one alias between their tenants' databases. Each database gets its own branch.
     key = wrapper.alias, *(wrapper.settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER"))
     database = _aliases.get(key) or _aliases.setdefault(key, _Alias(wrapper))
-    database.settings = dict(wrapper.settings_dict)  # a password may have been renewed
+    database.settings = dict(wrapper.settings_dict)  # the password may have been rotated
     return database
 
 

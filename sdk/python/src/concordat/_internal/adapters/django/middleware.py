@@ -1,9 +1,9 @@
 """Django middleware that lets incoming requests join transactions.
 
-The middleware runs the view in the caller's transaction, prepares its database work, and adds the proof (the receipts)
-to the response headers. If the caller asked for a *hold*, the work instead stays open for further calls. If one of
-those calls reaches the wrong worker process, it is forwarded to the worker that owns the hold. The module also detects
-exceptions that Django turns into responses, so that a failed view's writes never commit.
+The middleware runs the view in the caller's transaction, prepares its database work, and adds the receipts to the
+response headers. If the caller asked for a *hold*, the work instead stays open for further calls. If one of those calls
+reaches the wrong worker process, it is forwarded to the worker that owns the hold. The module also detects exceptions
+that Django turns into responses, so that a failed view's writes never commit.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class Middleware:
     Configure it with the CONCORDAT_SERVICE setting, a dictionary of ``concordat.adapters.ServiceOptions``. Except in
     test mode, the server fails to start if the signing key is missing or a database is unsupported.
 
-    With a StreamingHttpResponse, the transaction is prepared before the first chunk is sent, so any database statement
-    made while streaming fails.
+    With a StreamingHttpResponse, the request's database work ends before the first chunk is sent, so any statement
+    executed during streaming fails.
     """
 
     sync_capable = True
@@ -126,7 +126,7 @@ class Middleware:
         return arrival
 
     def _obstacle(self) -> str:
-        """Return an explanation if the order of MIDDLEWARE prevents holds, or "" otherwise."""
+        """Return an explanation if holds cannot work with the current MIDDLEWARE order, or "" otherwise."""
         if [import_string(path) for path in settings.MIDDLEWARE[:1]] == [type(self)]:
             return ""
         return (
@@ -198,7 +198,7 @@ def _watch_exceptions() -> None:
 
     got_request_exception.connect(report, weak=False)
 
-    # If an inner middleware's process_exception returns a response, Django neither sends the signal nor passes the
+    # If an inner middleware's process_exception hook returns a response, Django neither sends the signal nor passes the
     # exception to our middleware. Patch the method that calls those hooks, so that the exception is still detected.
     original = BaseHandler.process_exception_by_middleware
 
@@ -258,8 +258,8 @@ class _ReplyResponse(HttpResponse):
 def _response(request: HttpRequest, reply: Reply) -> HttpResponse:
     response = _ReplyResponse(reply)
 
-    # These statuses only ask the sender to try again, because this is the wrong replica or a busy one. They are
-    # routine, so stop Django from logging a warning for each.
+    # These statuses ask the caller to resend the request, because the hold is on another replica (421) or this replica
+    # is busy (429). Both are routine, so suppress Django's warning.
     if reply.status in (421, 429):
         vars(response)["_has_been_logged"] = True
     _delay_stop(request, response, reply.callbacks_done)

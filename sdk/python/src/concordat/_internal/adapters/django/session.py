@@ -1,9 +1,9 @@
 """Gives each call the session settings that it expects, when several calls share one connection (H3).
 
 In a *hold*, a service keeps its database transaction open between calls, so later calls reuse the first call's
-connection. Suppose that a receiver of the request_started signal runs ``SET app.tenant`` for every request. It runs
-before the middleware, and therefore on the thread's own connection. The second call would then set its tenant on one
-connection, but run its queries on the held one, which still has the first call's tenant.
+connection. Suppose that a receiver of the request_started signal runs ``SET app.tenant`` for every request. The
+receiver runs before Concordat's middleware, so it uses the thread's own connection. The second call would then set its
+tenant on one connection, but run its queries on the held one, which still has the first call's tenant.
 
 To prevent that, SessionChanges records which settings are changed outside transactions. When a later call starts to use
 the held connection, FirstSession copies those settings from the call's own connection to the held one.
@@ -77,7 +77,8 @@ class FirstSession:
         with Bound(OUTSIDE):
             others, values = self._inspect(held, wrapper)
 
-        # Connection options and hashed changes cannot be copied, so they must match the first call's.
+        # The connection options and the changes hashed in ``others`` cannot be copied, so they must be the same as in
+        # the first call.
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
             raise request.state.forbid(
                 f"this call expects a different session of {wrapper.alias!r} from the one that the transaction's first "
@@ -93,7 +94,7 @@ class FirstSession:
     def _inspect(self, held: Connection, wrapper: Any) -> tuple[int, dict[str, object]]:
         """Examine the connection that the call would have used without a hold, opening it if necessary.
 
-        Return the hash of its changes that cannot be copied, and the values of the settings that can.
+        Return the connection's ``SessionChanges.others`` hash, and the values of the settings to copy.
         """
         was_open = wrapper.connection is not None
 

@@ -3,7 +3,7 @@
 All of a request's work in one database must run in one database transaction, the branch. Every checkout from a wrapped
 engine therefore returns a proxy for the same connection. In a *hold*, that connection even serves several consecutive
 calls to the service. Applications often set a tenant in pool listeners, so the library fires the pool's events for each
-checkout as if it were a real one.
+checkout, as if the connection had really come from the pool.
 
 SQLAlchemy's events can observe a checkout but cannot replace it. The library therefore replaces the pool's class with a
 subclass that relies on SQLAlchemy internals.
@@ -62,7 +62,7 @@ _DRIVERS: dict[str, Dialect] = {
 }
 
 
-# The time limit, in seconds, for the pool checkout that the library has in progress.
+# The time limit, in seconds, for the library's current pool checkout.
 _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
 
 
@@ -134,8 +134,8 @@ class _Engine(Database):
         super().__init__(_DRIVERS.get(engine.driver, UNSUPPORTED), participant, _refusal(engine))
         self.engine = engine
         self.delay_commit_listeners = delay_commit_listeners
-        # The server, database and user of the first connection. Recorded only if later checkouts could be routed
-        # elsewhere (see ``may_route``), so that they can be compared with it.
+        # The server, database and user of the first connection. If checkouts can reach different databases (see
+        # ``may_route``), later connections are checked against this value. Otherwise it stays None.
         self._destination: object = None
         if engine.url.database:
             self.address = "sqlalchemy", engine.url.host, engine.url.port, engine.url.database
@@ -262,10 +262,12 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
     """Return a new proxy for the request's branch, acquiring the real connection on first use."""
     if database.may_route:
-        # Each request may reach a different database, so it needs its own copy of ``database``, which caches the
-        # destination. Within a request, all checkouts get the first connection. That would be wrong if the application
-        # had switched tenants in the meantime, so open a trial connection and let ``lease`` verify that it reaches the
-        # same database.
+        # ``database`` remembers which database its first connection reached. That can differ between requests, so give
+        # each request or hold its own copy.
+        #
+        # Later checkouts reuse the first connection, which would be wrong if the application had switched tenants in
+        # the meantime. To detect a switch, open a trial connection and let ``lease`` verify that it reaches the same
+        # database.
         database = (request.hold or request).storage.setdefault(database, copy.copy(database))
         if database._destination:
             try:
@@ -319,9 +321,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
 
-    # This is the hold's very first checkout, so the real pool has just called the listeners. A NullPool's listeners
-    # expect a new connection each time, so they cannot reconfigure this one for the hold's next call. Setting
-    # ``unrestorable_session`` makes that call fail with the message below.
+    # On the hold's very first checkout, the real pool has already called the listeners, so no events are needed. A
+    # NullPool's listeners expect a new connection each time, so they cannot reconfigure this one for the hold's next
+    # call. Setting ``unrestorable_session`` makes that call fail with the message below.
     if begins_call and not branch.held:
         states[record] = _ListenerState.of(connection)
         if _configures_new_connections(pool):
@@ -336,9 +338,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             pool.dispatch.reset(connection, record, PoolResetState(True, False, True))
             pool.dispatch.checkin(connection, record)
 
-    # In PostgreSQL, the library resets the session after each call to its state at the first checkout. A listener may
-    # have noted in ``connection.info`` which tenant it last set, in order to skip a redundant SET. Reset ``info`` and
-    # ``record_info`` too, or the listener could skip a SET that is now needed.
+    # In PostgreSQL, the library restores the session's settings after each call, using the values from the first
+    # checkout. A listener may have noted in ``connection.info`` which tenant it last set, in order to skip a redundant
+    # SET. Reset ``info`` and ``record_info`` too, or the listener could skip a SET that is now needed.
     state, restores_settings = states[record], branch.saves_settings
     if begins_call and restores_settings:
         for actual, saved in (connection.info, state.info), (connection.record_info, state.record_info):
@@ -364,7 +366,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
 
 @contextmanager
 def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> Iterator[None]:
-    """Run pool listeners so that they find a MariaDB or MySQL session in the state in which they left it.
+    """Preserve the MariaDB or MySQL user variables set by pool listeners from one call to the next.
 
     At the end of each call, the library resets user variables to their values at the first checkout. Suppose a listener
     sets @tenant for call 1, and clears it for call 2. The reset after call 2 restores call 1's tenant. The listener
@@ -439,7 +441,7 @@ class PooledConnection(Connection):
             self.after_commit()
 
     def rollback(self) -> None:
-        """Roll back the local transaction, and record whether the calls made inside it must not commit.
+        """Roll back the local transaction, and record whether the rollback affects calls to other services.
 
         Suppose that the application calls a service, the service writes, and the application then rolls back its local
         transaction. The run must fail, because that rollback cannot undo the service's write. A Scope records the write
@@ -451,16 +453,16 @@ class PooledConnection(Connection):
             super().rollback()
             return
 
-        # The session's transaction may have begun, and made calls, before it took this connection. The session
-        # therefore has a scope of its own. Record the rollback in both scopes, but only if it discards writes. An
-        # explicit session.rollback() is recorded in sessions.py.
+        # The application may have called services after the session's transaction began, but before the session checked
+        # out this connection. The session has its own scope to track those calls. Record the rollback in both scopes,
+        # but only if the local transaction wrote. An explicit session.rollback() is recorded in sessions.py.
         transaction.scope.has_remote_writes |= self.session_scope.has_remote_writes
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote
         self.session_scope.rolled_back |= transaction.scope.rolled_back
 
     def _close_special(self, transaction_reset: bool = False) -> None:
-        """Close the proxy. SQLAlchemy calls this with ``transaction_reset`` if closing has caused a rollback.
+        """Close the proxy. ``transaction_reset`` is True if SQLAlchemy has rolled back as part of closing.
 
         As in ``rollback``, such an implicit rollback is recorded only if the transaction wrote.
         """

@@ -56,7 +56,7 @@ def _stand_in(session: Session, collected: dict[str, Any]) -> Session:
 
 
 class RollbackListeners:
-    """A session's rollback listeners for one request, called once if the run rolls back after a local commit."""
+    """Calls a session's rollback listeners, once per request, if the run rolls back after a local commit."""
 
     def __init__(self, request: Request, session: Session, own: Callable[[Session], None]) -> None:
         """``own`` is the library's rollback listener, which is excluded from the deferred listeners."""
@@ -147,7 +147,7 @@ class CommitListeners:
                 "the session has after_commit listeners, which would run while the transaction can still roll back: "
                 f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True instead"
             )
-        if self._request.state.failure:  # do not raise, which would leave the session in the middle of its commit
+        if self._request.state.failure:  # do not raise here: that would leave the session in mid-commit
             return
 
         # SQLAlchemy is about to expire the session's objects. Save their attributes for the listeners to read.
@@ -167,8 +167,8 @@ class CommitListeners:
         """Fail the run if the session's data changed after a local commit.
 
         Suppose a handler collects an event in ``session.info`` and commits, and then collects another and rolls back.
-        The first event is still there, because its listeners have been postponed. At the global commit, the listeners
-        would see both events, and the library cannot tell which one was committed.
+        The first event is still in ``session.info``, because the listeners that would clear it have been deferred. At
+        the global commit, the listeners would see both events, and the library cannot tell which one was committed.
         """
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.state.forbid(

@@ -9,8 +9,8 @@ for the ordinary transaction that encloses them::
         # The savepoint has been released, so the callback now belongs to the outer transaction.
     # The outer transaction has committed, and send_email has run.
 
-Callbacks wait only inside an explicit ``begin()`` or ``begin_nested()``. A transaction that SQLAlchemy begins
-automatically does not count, because any read starts one, and it usually ends without a commit.
+Callbacks wait only inside an explicit ``begin()`` or ``begin_nested()``. They do not wait for a transaction that
+SQLAlchemy begins automatically, because even a read starts such a transaction, and most end without a commit.
 """
 
 from __future__ import annotations
@@ -108,8 +108,8 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
         tracked.connections.append(connection)
 
 
-# note_commit and note_rollback are called by the listeners in sessions.py. They are not registered directly, because
-# the library assumes that any other after_commit or after_rollback listener belongs to the application.
+# note_commit and note_rollback are called by the listeners in sessions.py. If they were registered as listeners
+# themselves, the library would mistake them for the application's listeners.
 def note_commit(session: Session) -> None:
     if tracked := _innermost(session):
         tracked.state = _State.COMMITTED

@@ -45,7 +45,8 @@ class _Sessions:
         # In test mode, the test's own connections on which ``join_test`` has set a savepoint.
         self._test_connections: set[Connection] = set()
 
-        # Run ``check`` before the prepare. Afterwards, run ``end`` in a caller, or ``_detach_listeners`` in a service.
+        # Run ``check`` before the prepare. To clean up, a caller runs ``end`` after the run, and a service runs
+        # ``_detach_listeners`` after the response.
         request.state.before_vote.append(self.check)
         request.after_run.append(self.end)
         request.after_response.append(self._detach_listeners)
@@ -87,8 +88,8 @@ class _Sessions:
                     query(connection.connection, "ROLLBACK TO SAVEPOINT concordat_run")
                 query(connection.connection, "RELEASE SAVEPOINT concordat_run")
 
-        # SQLAlchemy needs a greenlet for I/O on an async connection. ``reset`` can perform I/O only on the test's
-        # connections, because the branches have already released theirs.
+        # SQLAlchemy needs a greenlet for I/O on an async connection. Only the test's connections matter here, because
+        # the branches have already released their connections.
         if any(connection.dialect.is_async for connection in self._test_connections):
             await util.greenlet_spawn(reset)
         else:
@@ -109,8 +110,8 @@ class _Sessions:
                         session.expire_on_commit = expire
 
             # If the run failed after a local commit, SQLAlchemy still considers the flushed objects saved, although
-            # their rows have been rolled back. Remove the inserted ones from their sessions, and remember all of them
-            # for ``_refuse_undone``.
+            # their rows have been rolled back. Remove newly inserted objects from their sessions. Also record every
+            # flushed object, so that ``_refuse_undone`` can reject it if a retry adds it to a session.
             for state, inserted in () if committed else list(self.written.items()):
                 _undone.add(state)
                 if inserted and state.session:
@@ -168,8 +169,8 @@ def _note_end(session: Session, transaction: SessionTransaction) -> None:
 
 def _refuse_older(request: Request, session: Session) -> _Sessions:
     """Return the request's sessions, or fail the run if this session's transaction began before the run."""
-    # A transaction from before the run is not on the branch's connection, so it would commit separately. Ending it
-    # automatically would silently discard its SET LOCAL values and its snapshot.
+    # A transaction from before the run is not on the branch's connection, so it would commit separately. The library
+    # does not end it automatically, because that would silently discard its SET LOCAL values and its snapshot.
     sessions = _sessions(request)
     if session not in sessions.begun:
         raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")
@@ -225,7 +226,7 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
 @event.listens_for(Engine, "do_executemany")
 @event.listens_for(Engine, "do_execute_no_params")
 def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
-    """Fail the run if a statement is not on one of the library's cursors, and would commit outside the branch."""
+    """Fail the run if a statement bypasses the library's cursors, because it would commit outside the branch."""
     request = current()
     if not request or isinstance(cursor, Cursor):
         return

@@ -2,7 +2,8 @@
 
 Inside a distributed transaction, some statements must be emulated (SAVEPOINT), some rejected (NOTIFY, which PostgreSQL
 cannot prepare), and some undone later (SET LOCAL). This module recognizes them by matching keywords. It also identifies
-*plain reads*, queries so unlikely to have side effects that several can share one savepoint.
+*plain reads*, which are queries that are very unlikely to have side effects. In PostgreSQL, each autocommit statement
+normally gets its own savepoint, but consecutive plain reads can share one.
 
 The result is only a hint: ``SELECT debit(1)`` looks like a read, but writes. The library may use the classification to
 be more cautious, but never to conclude that a statement is safe to undo.
@@ -110,7 +111,7 @@ def _looks_like_read(outline: str) -> bool:
 
 
 def _only_queries(tokens: list[Token], outline: str) -> bool:
-    """Return whether a statement is a query that creates no table, and calls only functions in PLAIN_WORDS."""
+    """Return whether a statement is a query that has no INTO clause and calls only functions in PLAIN_WORDS."""
     if not _QUERY.match(outline) or " into " in outline:
         return False
 
@@ -179,8 +180,9 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
     if verb not in ("set", "reset") or len(tokens) < 2 or tokens[1].keyword in ("constraints", "transaction"):
         return False
 
-    # Remove the optional LOCAL or SESSION before the name. That word is not a scope in SET SESSION AUTHORIZATION, or in
-    # a dotted name such as local.tenant. The two empty strings make it safe to look ahead.
+    # Remove the optional scope (LOCAL or SESSION) before the setting's name. In SET SESSION AUTHORIZATION and in dotted
+    # names such as local.tenant, the first word is part of the name and must be kept. The two empty strings make it
+    # safe to look ahead.
     words = [token.text.lower() for token in tokens[1:]] + ["", ""]
     has_scope = words[0] in ("local", "session") and words[1] not in ("authorization", ".")
     scope = words.pop(0) if has_scope else "session"

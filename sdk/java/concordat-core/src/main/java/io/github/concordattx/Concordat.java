@@ -80,7 +80,7 @@ public final class Concordat {
     }
 
     /**
-     * Returns whether this thread must neither read nor populate a shared cache. There are two cases:
+     * Returns whether this thread must avoid reading and populating shared caches. This is true in two cases:
      *
      * <ul>
      *   <li>The thread may see uncommitted data, written by its own request or by an earlier call in a hold.
@@ -131,16 +131,20 @@ public final class Concordat {
 
     /**
      * Registers a callback to run after the global commit. The callback is discarded if an enclosing local transaction
-     * rolls back. In a caller, it runs before the transaction method returns. In a service, it runs on another thread,
-     * and the request must have used a database, because the service learns the outcome by polling that database.
+     * rolls back.
+     *
+     * <p>In a caller, the callback runs before {@link Transaction#run} or {@link Transaction#call} returns. In a
+     * service, it runs on another thread. A service learns the outcome by polling its database, so a request that
+     * registers a callback must also use a database.
      *
      * <p>Callbacks are best-effort. They run in registration order and at most once, and their exceptions are logged.
      * They do not run if the outcome remains unknown or the process exits. Put work that must not be lost in a
      * database-backed job queue; see docs/guides/job-queues.md.
      *
-     * <p>Outside a run, the callback runs in the {@code afterCompletion} phase of this thread's Spring transaction,
-     * where writes need {@code REQUIRES_NEW}. Without a Spring transaction, the callback runs immediately, even inside
-     * a plain JDBC transaction. With plain JDBC, call this method after you commit.
+     * <p>Outside a run, the callback runs in the {@code afterCompletion} phase of this thread's Spring transaction, so
+     * it must use {@code REQUIRES_NEW} for any writes. If there is no Spring transaction, the callback runs
+     * immediately, even inside a plain JDBC transaction. Code that uses plain JDBC should therefore commit before
+     * calling this method.
      */
     public static void afterCommit(Runnable callback) {
         if (!addCallback(Effects.Trigger.COMMIT, only(Outcome.COMMIT, callback))) {
@@ -149,10 +153,10 @@ public final class Concordat {
     }
 
     /**
-     * Registers a callback to run once the run or this request is known to have rolled back. Use it to undo changes
-     * outside the database, such as a cache entry. If an enclosing local transaction rolls back, the callback runs even
-     * when the run commits. The other rules of {@link #afterCommit} apply, except that this method does nothing when
-     * called outside both a run and a Spring transaction.
+     * Registers a callback to be invoked once the run or this request is known to have rolled back. Use it to undo
+     * changes outside the database, for example to remove a cache entry. If an enclosing local transaction rolls back,
+     * the callback is invoked even if the run commits. The other rules of {@link #afterCommit} apply, except that this
+     * method does nothing if neither a run nor a Spring transaction is active.
      *
      * <p>Register the callback before making the change, because this method throws if the run has already failed. Each
      * retry registers its own callbacks. A service may still be running the previous run's callbacks while the retry is
@@ -212,9 +216,9 @@ public final class Concordat {
     }
 
     /**
-     * Declares that calls to this handler are independent of each other, which allows a run to call it more than once.
-     * Each call becomes a separate branch, so the calls cannot see each other's writes. They can also block on each
-     * other's locks and cause lost updates. {@link Transaction#hold} avoids these risks.
+     * Allows a run to call this handler more than once, by declaring that the calls are independent of each other. Each
+     * call becomes a separate branch, so the calls cannot see each other's writes. They may also block on each other's
+     * locks or cause lost updates. {@link Transaction#hold} avoids these risks.
      *
      * <p>Call this method before the first statement. It does nothing outside a run.
      *
@@ -232,7 +236,7 @@ public final class Concordat {
      * their own.
      *
      * <p>The work cannot see the request's uncommitted rows. If a background job needs those rows, start it from
-     * {@link #afterCommit} or from a database-backed job queue. Only the queue survives a crash.
+     * {@link #afterCommit} or from a database-backed job queue. Use the queue if the job must survive a crash.
      */
     public static <E extends Throwable> void outside(Action<E> work) throws E {
         Context.run(Context.OUTSIDE, work);
@@ -259,8 +263,8 @@ public final class Concordat {
     }
 
     /**
-     * Wraps an executor's task so that it cannot accidentally commit outside the transaction. If this thread is in a
-     * run, the task's statements and calls fail unless they use {@link #propagate propagate} or
+     * Wraps an executor's task so that it cannot accidentally commit outside the transaction. If this method is called
+     * during a run, the task's statements and calls fail unless they are wrapped in {@link #propagate propagate} or
      * {@link #outside outside}.
      */
     public static Runnable guard(Runnable task) {
@@ -319,7 +323,10 @@ public final class Concordat {
             return this;
         }
 
-        /** Sets the keys that sign calls to services. Without a key, a transaction can use only its own databases. */
+        /**
+         * Sets the keys that sign calls to services. Without a key, a transaction can use only the caller's own
+         * databases.
+         */
         public Builder signingKeys(SigningKeys keys) {
             signingKeys = keys == null ? SigningKeys.parse(null) : keys;
             return this;

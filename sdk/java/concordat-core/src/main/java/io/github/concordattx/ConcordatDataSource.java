@@ -69,7 +69,8 @@ public final class ConcordatDataSource implements DataSource {
     }
 
     /**
-     * Returns a wrapper that uses the given participant, for a database that is registered under several names.
+     * Returns a wrapper that uses the given participant. Use this method if the database is registered under several
+     * names.
      *
      * @param name 1 to 64 characters from {@code [a-z0-9-]}, or null if the database has only one participant
      */

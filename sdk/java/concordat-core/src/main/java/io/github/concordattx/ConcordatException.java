@@ -54,21 +54,27 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
     }
 
-    /** Two requests of one run used the same database. The usual remedy is {@link Transaction#hold}. */
+    /**
+     * A run used one database in two separate requests, for example by calling a service twice. The usual remedy is
+     * {@link Transaction#hold}.
+     */
     public static final class SecondCall extends ConcordatException {
         public SecondCall(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
-    /** A call succeeded without valid receipts, so the service may have committed its work outside the transaction. */
+    /**
+     * A call succeeded but returned no valid receipts, so the service may have committed its work outside the
+     * transaction.
+     */
     public static final class MissingReceipt extends ConcordatException {
         public MissingReceipt(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
-    /** The run cannot commit for a reason that no other subclass covers, such as a timeout. See the message. */
+    /** The run cannot commit. The message gives the reason, such as a timeout. Used when no other subclass applies. */
     public static final class RollbackOnly extends ConcordatException {
         public RollbackOnly(String id, String message, Throwable cause) {
             super(id, message, cause);
@@ -150,7 +156,9 @@ public abstract sealed class ConcordatException extends RuntimeException {
             this.reason = reason;
         }
 
-        /** Returns the node's reason or code, such as {@code NOT_FOUND}; {@code UNAVAILABLE} if no node answered. */
+        /**
+         * Returns the error code from the node, such as {@code NOT_FOUND}, or {@code UNAVAILABLE} if no node answered.
+         */
         public String reason() {
             return reason;
         }

@@ -56,8 +56,8 @@ public final class Service {
         }
 
         /**
-         * Returns the response to send. For status 421 or 429, drain the request body first. These statuses ask the
-         * client to resend the request, and a client that is still uploading could miss them.
+         * Returns the response to send. If its status is 421 or 429, drain the request body first. These statuses ask
+         * the client to resend the request, and a client that is still uploading could miss the response.
          */
         public IncomingRequest.Reply reply() {
             return reply;
@@ -77,8 +77,8 @@ public final class Service {
      * @param route the route's options, or null if the route does not take part in transactions
      * @param method the HTTP method that the caller sent, in upper case
      * @param path the raw URL path. The transaction is refused if the path contains a "." or ".." segment
-     * @return null if the request carries no transaction or its route ignores it. In that case, invoke the handler
-     *     through {@link Concordat#outside}
+     * @return the joined request, or null if the request carries no transaction or the route ignores transactions. If
+     *     the result is null, invoke the handler through {@link Concordat#outside}
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         try {
@@ -96,8 +96,8 @@ public final class Service {
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      *
-     * @param route as for {@link #join}. It may be null, because the route on which the hold began need not match
-     *     the OPTIONS method
+     * @param route the route's options, as for {@link #join}. The request is handled even if this is null, because a
+     *     route that is declared only for POST, for example, does not match an OPTIONS request
      */
     public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
         try {
@@ -152,8 +152,8 @@ public final class Service {
         }
 
         /**
-         * Sets whether the service runs in {@link TestMode}. It then needs no key, and a route that requires a
-         * transaction also serves requests without one. The default is false.
+         * Sets whether the service runs in {@link TestMode}. In test mode, the service needs no signing key, and even
+         * routes that require a transaction accept requests that have none. The default is false.
          */
         public Builder testMode(boolean on) {
             testMode = on;

@@ -110,9 +110,9 @@ public final class Transaction {
     }
 
     /**
-     * Names this kind of transaction in the console and in traces. The client also uses the name to track which
-     * transactions tend to deadlock, and shortens their lock timeouts. The default name is the function's location in
-     * the source code.
+     * Sets the name under which the transaction appears in the console and in traces. The client also tracks deadlocks
+     * by name, and shortens the lock timeout for transactions that tend to deadlock. The default name is the location
+     * of the transaction function in the source code.
      */
     public Transaction name(String name) {
         Objects.requireNonNull(name, "name");
@@ -134,7 +134,7 @@ public final class Transaction {
      *
      * <p>{@link Isolation#SERIALIZABLE} makes the transaction serializable across all its databases, with respect to
      * other serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and
-     * retries, and rely on what the function read only after the transaction has succeeded.
+     * retries. Do not rely on the values that the function read until the transaction has succeeded.
      *
      * <p>A serializable transaction needs {@link #hold} to continue after a failed call, or to use the same database in
      * more than one call. It fails with {@link ConcordatException.RollbackOnly} if it uses payloads, calls that are
@@ -160,8 +160,8 @@ public final class Transaction {
      * Allows the function to call a service more than once. Each service keeps its database transaction open between
      * calls, so later calls see earlier writes and the calls have the isolation of a single database transaction.
      *
-     * <p>For each service, this costs one extra request and occupies a connection until the commit. Concurrent calls
-     * run one at a time.
+     * <p>Each hold costs one extra request to its service, and occupies a database connection there until the commit.
+     * If the function makes calls concurrently, they are sent one at a time.
      */
     public Transaction hold(boolean on) {
         return new Transaction(
@@ -189,8 +189,8 @@ public final class Transaction {
      *   <li>It does not appear in {@link Concordat#get}, the console or the list of lost commits.
      *   <li>If the database's response is lost, you get {@link ConcordatException.UnknownOutcome} and must inspect the
      *       data. Neither {@link Concordat#afterCommit} nor {@link Concordat#afterRollback} callbacks run.
-     *   <li>A former primary that is still running after a failover will accept the commit, although the new primary
-     *       will not have it.
+     *   <li>If a former primary is still running after a failover, it can accept the commit, which is then missing from
+     *       the new primary.
      * </ul>
      */
     public Transaction onePhaseCommit(boolean on) {
@@ -225,8 +225,8 @@ public final class Transaction {
      * side effects with {@link Concordat#afterCommit}.
      *
      * <p>If a run is already active, the function joins it and nothing commits until the outermost function returns. A
-     * nested function cannot choose an id, and only its isolation option takes effect. If it throws, the run cannot
-     * commit.
+     * nested function cannot have its own id, and all other options except {@link #isolation} are ignored. If a nested
+     * function throws, the run cannot commit.
      *
      * @throws ConcordatException if the transaction did not commit, or its outcome is unknown. If the function also
      *     threw an exception, that exception becomes the cause

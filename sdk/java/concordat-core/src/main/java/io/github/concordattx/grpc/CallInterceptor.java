@@ -56,8 +56,8 @@ final class CallInterceptor implements ClientInterceptor {
     }
 
     /**
-     * Strips any transaction header that the application copied from an incoming request. The header would make the
-     * service prepare work that is never committed.
+     * Wraps a call made outside a run, to strip any transaction header that the application copied from an incoming
+     * request. The header would make the service prepare work that is never committed.
      */
     private static <Q, R> ClientCall<Q, R> withoutTransaction(ClientCall<Q, R> call) {
         return new ForwardingClientCall.SimpleForwardingClientCall<>(call) {
@@ -145,8 +145,8 @@ final class CallInterceptor implements ClientInterceptor {
         }
 
         /**
-         * Cancels the call. A response that has already arrived is still delivered, because the service's work will
-         * commit with the run, so the application must not see the call as failed.
+         * Cancels the call. A response that has already arrived is still delivered. The service's work will commit with
+         * the run, so the application must not see the call as failed.
          */
         @Override
         public void cancel(String message, Throwable cause) {

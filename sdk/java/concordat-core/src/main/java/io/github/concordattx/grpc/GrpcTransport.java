@@ -102,7 +102,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
 
     /**
      * Asks the service to prepare or roll back the hold. The request reuses the credentials and authority of the call
-     * that began the hold. It ignores that call's deadline and cancellation, which may already have taken effect.
+     * that began the hold. It does not inherit that call's deadline or cancellation, because the deadline may have
+     * passed, or the call's context may have been cancelled.
      */
     private Outcome<R> endHold(Metadata headers, Deadline ofRun) throws IOException {
         // Name the method that began the hold, so that a gateway can route this request to the same service.
@@ -119,8 +120,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     }
 
     /**
-     * Makes a call and runs its callbacks on this thread, as a blocking stub does, because the channel's executor may
-     * have no other thread available.
+     * Makes a call and runs its callbacks on this thread, as a blocking stub does. Waiting for the channel's executor
+     * to run them could deadlock if that executor has no free thread.
      */
     private <A, B> Outcome<B> exchange(
             Context scope, MethodDescriptor<A, B> target, A message, Metadata headers, Deadline deadline)

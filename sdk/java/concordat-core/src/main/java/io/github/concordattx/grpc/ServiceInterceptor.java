@@ -56,8 +56,9 @@ final class ServiceInterceptor implements ServerInterceptor {
     }
 
     /**
-     * Handles a request to prepare or roll back a hold. {@link Service#endHold} delivers every response, including a
-     * success, by throwing {@code Answered}. It returns normally only if the header does not ask to end a hold.
+     * Handles a request to prepare or roll back a hold. {@link Service#endHold} delivers every response, even a
+     * successful one, by throwing {@code Answered}. It returns normally only if the request is not one that ends a
+     * hold.
      */
     private static <Q> ServerCall.Listener<Q> endHold(
             Service service, ServerCall<Q, Wire.Empty> call, Metadata headers) {
@@ -140,9 +141,10 @@ final class ServiceInterceptor implements ServerInterceptor {
     }
 
     /**
-     * Serves a transactional call within a single listener event. gRPC may deliver each event on a different thread,
-     * and may never deliver the next one. This listener therefore buffers the whole request until onHalfClose. In that
-     * one event, it joins the transaction, runs the remaining interceptors and the handler, and sends the response.
+     * Serves a transactional call within a single listener event. The work cannot safely span events, because gRPC may
+     * deliver each one on a different thread, or stop delivering them altogether. This listener therefore buffers the
+     * whole request until onHalfClose. It then joins the transaction, runs the remaining interceptors and the handler,
+     * and sends the response.
      */
     private final class InTransaction<Q, R> extends ServerCall.Listener<Q> {
         private final Route route;

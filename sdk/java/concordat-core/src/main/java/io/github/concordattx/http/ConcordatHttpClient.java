@@ -116,7 +116,7 @@ public final class ConcordatHttpClient extends HttpClient {
      * Returns a client that does not follow redirects.
      *
      * @param newConnection whether to bypass the pooled connections, so that a load balancer can choose a different
-     *     replica. With the JDK, this requires a separate client
+     *     replica. The JDK's client has no such option, so a separate client is returned
      */
     synchronized HttpClient withoutRedirects(boolean newConnection) {
         // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.

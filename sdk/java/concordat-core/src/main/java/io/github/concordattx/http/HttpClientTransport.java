@@ -32,8 +32,9 @@ import java.util.stream.Stream;
  */
 final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
     /**
-     * Bodies known to exceed this many bytes are not buffered, but read again from their publisher for each request. If
-     * the publisher cannot repeat the body, the HTTP client detects that it is shorter than its declared length.
+     * The size limit for buffering, in bytes. A body with a larger declared length is read from its publisher again for
+     * each request. If the publisher cannot repeat the body, the request fails, because the HTTP client gets fewer
+     * bytes than were declared.
      */
     private static final long MAX_BUFFERED = 16 << 20;
 
@@ -55,8 +56,9 @@ final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
 
     @Override
     public Response<HttpResponse<T>> send(Message message) throws IOException {
-        // The library consumes some responses itself, such as redirects and refusals. The application's body handler
-        // may write a file or expect JSON, so read those bodies as text instead, for use in error messages.
+        // The library handles some responses itself, such as a redirect or a service's refusal to join the transaction.
+        // These must not reach the application's body handler, which may write a file or expect JSON. Read their bodies
+        // as text instead, for use in error messages.
         AtomicReference<String> text = new AtomicReference<>("");
         BodyHandler<T> choice = head -> message.isInternal().test(head.statusCode(), head.headers()::allValues)
                 ? BodySubscribers.mapping(BodySubscribers.ofString(StandardCharsets.UTF_8), read -> {

@@ -16,9 +16,10 @@ import java.io.Writer;
 import java.nio.charset.StandardCharsets;
 
 /**
- * Buffers a servlet response until the request has been prepared or rolled back, because the receipts travel in a
- * header and must precede the body (L2). If the handler flushes or writes more than 1 MiB, the request is
- * <em>finished</em> early: its work is prepared, held or rolled back before the handler returns.
+ * Buffers a servlet response until the request is <em>finished</em>, meaning that its database work has been prepared,
+ * rolled back, or kept open in a hold. Buffering is necessary because the receipts for that work are sent in a header,
+ * ahead of the body (rule L2 in docs/design/libraries/request.md). If the handler flushes the response or writes more
+ * than 1 MiB, the request is finished immediately, without waiting for the handler to return.
  */
 final class BufferedResponse extends HttpServletResponseWrapper {
     private static final int LIMIT = 1 << 20;
@@ -85,7 +86,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         return !replaced;
     }
 
-    /** Ends the request after an exception. Returns whether the response now reports a failure of the run. */
+    /** Finishes the request after an exception. Returns whether the library sent its own error response. */
     boolean fail() throws IOException {
         if (reply == null) {
             finish(0);
@@ -116,8 +117,8 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     }
 
     /**
-     * Writes to the real response as outside work. Outer filters may react to the response being committed, for example
-     * by saving the HTTP session, and that work is not part of the run.
+     * Writes to the real response as outside work. When the response headers are sent, an outer filter may do work of
+     * its own, such as saving the HTTP session. That work is not part of the run.
      */
     private static void writeThrough(Action<IOException> output) throws IOException {
         Concordat.outside(output);

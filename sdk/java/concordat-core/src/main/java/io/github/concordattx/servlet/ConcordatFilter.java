@@ -49,9 +49,9 @@ public final class ConcordatFilter implements Filter {
     }
 
     /**
-     * Returns a filter to install ahead of security, CORS and CSRF filters. A caller ends a hold by sending a signed
-     * OPTIONS request, which those filters might reject. The returned filter answers that request without running a
-     * handler, and passes all other requests down the chain.
+     * Returns a filter to install ahead of security, CORS and CSRF filters. Those filters might otherwise reject the
+     * signed OPTIONS request that a caller sends to end a hold. The returned filter answers the OPTIONS request without
+     * running a handler, and passes all other requests down the chain.
      *
      * @param routes the same function that you pass to the constructor
      */
@@ -124,8 +124,9 @@ public final class ConcordatFilter implements Filter {
 
     /**
      * Reports that a web framework is about to write the complete response. Normally, flushing the response prepares
-     * the request's work, after which no statement can run. After this call, flushes are ignored, so the framework can
-     * still use the database during cleanup. This does nothing if the request is not in a transaction.
+     * the request's work, after which no statement can run. Once this method has been called, flushes are ignored, so
+     * the framework can still use the database during cleanup. This does nothing if the request is not in a
+     * transaction.
      *
      * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
@@ -177,8 +178,8 @@ public final class ConcordatFilter implements Filter {
         try {
             buffered.incoming.run(() -> chain.doFilter(new JoinedRequest(request), buffered));
         } catch (Throwable e) {
-            // If the run has failed, for example in a deadlock, fail() sends an error response that tells the caller
-            // why, and returns true. Otherwise, let the container handle the exception.
+            // If the run has already failed, for example because of a deadlock, fail() sends the reason to the caller
+            // and returns true. Otherwise, let the container handle the exception.
             if (!buffered.fail()) {
                 throw e;
             }

@@ -93,7 +93,10 @@ public final class ConcordatAutoConfiguration {
         return new CacheManagerPostProcessor(beans);
     }
 
-    /** Prevents {@code @Async} methods and other executor tasks from committing outside their transaction. */
+    /**
+     * Prevents {@code @Async} methods and other executor tasks started in a run from accidentally committing on their
+     * own.
+     */
     @Bean
     @ConditionalOnMissingBean
     TaskDecorator concordatTaskDecorator() {

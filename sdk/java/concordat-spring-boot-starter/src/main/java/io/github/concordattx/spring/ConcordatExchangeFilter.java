@@ -32,8 +32,9 @@ import reactor.util.context.Context;
  * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
  * that the service has already done. The client's connector therefore must not follow redirects itself.
  *
- * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. Add it yourself if you
- * create a client some other way, if you replace that builder's connector, or if a service responds with redirects.
+ * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. Add it yourself, using
+ * {@link #forConnectorWithoutRedirects}, if you create a client some other way, if you replace the connector in Spring
+ * Boot's builder, or if a service responds with redirects.
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static final String UNKNOWN_CONNECTOR =
@@ -50,7 +51,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             Schedulers.newBoundedElastic(Integer.MAX_VALUE, Integer.MAX_VALUE, "concordat-call", 60, true);
 
     /**
-     * Operations bound to the subscriber's run, which can be invoked from any thread.
+     * Operations that act on the subscriber's run, regardless of which thread invokes them.
      *
      * @param begin begins a call, or returns null outside a run
      * @param refuseConnector fails the run because the connector may have followed a redirect
@@ -63,7 +64,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     static {
         // In first.flatMap(x -> second).block(), the second call starts on an HTTP client thread, which knows nothing
         // of the run. Only Reactor's context reaches that thread, so the run must be stored in the context. This global
-        // hook can store it, because it runs on the application's thread at the moment of subscription.
+        // hook stores it there. The hook has access to the run because Reactor calls it on the application's thread at
+        // the moment of subscription.
         Hooks.onLastOperator(ConcordatExchangeFilter.class.getName(), ConcordatExchangeFilter::captureRun);
     }
 
@@ -101,9 +103,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Returns whether this thread is working for a run. This includes a task, such as an {@code @Async} method, that
-     * the run started without propagating the transaction. The task's calls would escape the transaction, so they must
-     * be rejected even if Reactor sends them from another thread.
+     * Returns whether this thread is working for a run. The result is also true in a background task, such as an
+     * {@code @Async} method, if the run started the task without propagating the transaction. Calls from that task
+     * would escape the transaction, so they must be rejected even if Reactor sends them from another thread.
      */
     private static boolean worksForRun() {
         try {
@@ -171,8 +173,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
      * Notifies the call of an error or timeout while the body is being read. A {@code timeout()} further down the chain
      * appears here only as a cancellation, but the application sees an error and may repeat the call.
      *
-     * <p>A subscriber that needs no more data, such as {@code bodyToMono(Void.class)}, also cancels. That harmless case
-     * is recognized because the cancellation comes from the thread that delivered the data.
+     * <p>A subscriber that needs no more data, such as {@code bodyToMono(Void.class)}, also cancels. That cancellation
+     * is harmless. It can be distinguished from a timeout because it comes from the thread that delivered the data.
      */
     private static <T> Flux<T> watchBody(Flux<T> body, OutgoingCall call) {
         AtomicReference<Thread> deliverer = new AtomicReference<>();
@@ -193,10 +195,10 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    // If the policy is still unknown, the application has replaced Spring Boot's connector with one
-                    // that may have followed a redirect. That is harmless if the call failed, since none of its work
-                    // commits. The exception is a serializable run, where even a failed call's reads must be checked
-                    // for conflicts.
+                    // If the policy is still unknown, the application has replaced Spring Boot's connector with its
+                    // own, which may have followed a redirect and dropped the receipts in it. A failed call normally
+                    // needs no receipts, because none of its work commits. In a serializable run, however, even a
+                    // failed call needs them, because its reads must be checked for conflicts.
                     boolean needsReceipts = response.statusCode().value() < 400 || call.isSerializable();
                     boolean mayHaveLostWork = needsReceipts && transport.policy.get() == RedirectPolicy.UNKNOWN;
                     if (!mayHaveLostWork) {

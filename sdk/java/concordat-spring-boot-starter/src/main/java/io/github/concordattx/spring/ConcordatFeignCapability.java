@@ -17,8 +17,8 @@ import java.util.Map;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Enlists a Feign client's calls in the calling thread's run. It is added to every {@code @FeignClient} automatically.
- * Add it to other clients with {@code Feign.builder().addCapability}.
+ * Enlists a Feign client's calls in the calling thread's run. This capability is added to every {@code @FeignClient}
+ * automatically. Add it to other clients with {@code Feign.builder().addCapability}.
  */
 public final class ConcordatFeignCapability implements Capability {
     @Override
@@ -48,8 +48,9 @@ public final class ConcordatFeignCapability implements Capability {
     }
 
     /**
-     * Notifies the call if reading a streamed body fails. The receipts have been accepted by then, so the service's
-     * writes would otherwise commit although the application saw the call fail.
+     * Wraps a streamed response body so that read errors are reported to the library. By the time the body is read, the
+     * library has accepted the receipts. If an error went unreported, the service's writes would commit even though the
+     * application saw the call fail.
      */
     private static feign.Response watch(feign.Response response, OutgoingCall call, String method) throws IOException {
         feign.Response.Body body = response.body();
@@ -105,8 +106,8 @@ public final class ConcordatFeignCapability implements Capability {
         public Response<feign.Response> send(Message message) throws IOException {
             Map<String, Collection<String>> headers = new LinkedHashMap<>(message.headers());
 
-            // The library asks for a new connection when pooled connections keep reaching the wrong replica. Closing
-            // them lets the load balancer choose again.
+            // The library asks for a new connection when pooled connections keep reaching a replica that does not have
+            // the run's hold. Closing those connections lets the load balancer choose again.
             if (message.newConnection()) {
                 headers.put("Connection", List.of("close"));
             }

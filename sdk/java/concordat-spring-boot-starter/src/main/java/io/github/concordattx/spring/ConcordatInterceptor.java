@@ -23,11 +23,12 @@ import org.springframework.web.client.RestTemplate;
  * that the service has already done. The client's request factory therefore must not follow redirects itself.
  *
  * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. Add this
- * interceptor yourself if you create a client some other way, if you replace the request factory in one of those
- * builders, or if a service responds with redirects.
+ * interceptor yourself if you create a client some other way, or if you replace the request factory in one of those
+ * builders. Also add it if a service responds with redirects: unless the library knows that the factory does not follow
+ * them, it tells services to fail rather than redirect.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
-    /** The request attribute that holds the call begun when the request was created; see {@link FirstCall}. */
+    /** The name of the request attribute that holds the {@link FirstCall}. */
     private static final String FIRST_CALL = FirstCall.class.getName();
 
     /** The request attribute that holds the load balancer's interceptor, if {@link #balance} has deferred it. */
@@ -37,8 +38,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     static final ClientHttpRequestInitializer BEGIN_CALL = ConcordatInterceptor::beginFirstCall;
 
     /**
-     * The call that the initializer began when the request was created. The interceptor takes it when the request is
-     * first sent. If an outer interceptor retries the request, each retry begins a new call.
+     * The call for a request's first attempt. {@link #BEGIN_CALL} begins it when the request is created, and the
+     * interceptor takes it over when the request is sent. If an outer interceptor retries the request, each retry
+     * begins a new call.
      */
     private record FirstCall(OutgoingCall call, AtomicBoolean taken) {}
 
@@ -153,8 +155,8 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     }
 
     /**
-     * Wraps Spring Boot's request factory, so that it applies this interceptor inside a run and behaves as configured
-     * otherwise.
+     * Wraps Spring Boot's request factory. The wrapper applies this interceptor inside a run, and uses the configured
+     * factory directly outside a run.
      */
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {

@@ -45,9 +45,9 @@ final class HttpClientConfiguration {
     static final boolean WEB_CLIENT = ClassPath.has("org.springframework.web.reactive.function.client.WebClient");
 
     /**
-     * The type with which Spring Boot builds {@code WebClient} connectors, or null if WebFlux is absent. Spring Boot
-     * 3.4 has no such type, so the field is null there too, and the library treats the default
-     * {@code WebClient.Builder} as if the application had given it a custom connector.
+     * Spring Boot's builder type for {@code WebClient} connectors. It is null if WebFlux is absent, and in Spring Boot
+     * 3.4, which has no such type. In 3.4, the library therefore cannot wrap the connector of the default
+     * {@code WebClient.Builder}, and treats it as a custom connector.
      */
     private static final Class<?> CONNECTOR_BUILDER =
             WEB_CLIENT ? bootType("http.client.reactive.ClientHttpConnectorBuilder") : null;
@@ -56,9 +56,9 @@ final class HttpClientConfiguration {
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
         public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
-            // The adapters need request attributes and the request factory builder, which versions before 3.4 lack. A
-            // future major version might rename the types below. No customizer would then be registered, and calls
-            // would silently bypass the transaction.
+            // Reject unsupported Spring Boot versions. Versions before 3.4 lack request attributes and the request
+            // factory builder, both of which the library needs. A future major version might rename the types below. No
+            // customizer would then be registered, and calls would silently bypass the transaction.
             String version = SpringBootVersion.getVersion();
             Assert.state(
                     Stream.of("3.4.", "3.5.", "4.").anyMatch(version::startsWith),

@@ -22,9 +22,9 @@ import org.springframework.web.client.RestTemplate;
  * interceptor makes a client buffer request bodies, so {@link ConcordatInterceptor} is applied only to calls inside a
  * run.
  *
- * <p>A client needs two components for this. The request initializer {@code BEGIN_CALL} marks each request that is
- * created in a run, and the interceptor then signs the request and collects the receipts. Clients from Spring Boot's
- * builders already have both. This class adds them to clients that the application built itself.
+ * <p>To propagate transactions, a client needs two components. The request initializer {@code BEGIN_CALL} marks each
+ * request that is created in a run, and the interceptor then signs the request and collects the receipts. Clients from
+ * Spring Boot's builders already have both. This class adds them to clients that the application built itself.
  */
 @SuppressWarnings({"deprecation", "removal"})
 final class RestClientBeans implements HttpClientPostProcessor.Adapter {
@@ -92,7 +92,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     private static RestClient.Builder exclude(RestClient.Builder builder) {
-        if (hasInterceptor(builder)) { // The call below creates a list, and even an empty one turns on buffering.
+        if (hasInterceptor(builder)) { // Avoid creating an empty interceptor list, which would turn on buffering.
             builder.requestInterceptors(interceptors -> interceptors.removeIf(ConcordatInterceptor.class::isInstance));
         }
         return builder.requestInitializers(RestClientBeans::markExcluded);
@@ -117,13 +117,14 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     /**
-     * Installs the interceptor in the request factory, so that it runs last even if Spring Cloud adds another later.
+     * Installs the interceptor in the request factory, where it runs after all other interceptors, including any that
+     * Spring Cloud adds later. It must run last because it may resend requests.
      */
     private static void adapt(RestTemplate template) {
         List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
 
-        // A factory that follows redirects would hide the receipts in a redirect response. An application that adds
-        // ConcordatInterceptor explicitly thereby declares that its factory does not follow them.
+        // A factory that follows redirects would hide the receipts in a redirect response. If the application added
+        // ConcordatInterceptor itself, it was required to disable redirects first, so assume that it did.
         boolean redirectsAreOff = others.removeIf(ConcordatInterceptor.class::isInstance);
         if (!redirectsAreOff && !needsInterceptor(template.getClientHttpRequestInitializers())) {
             return;
@@ -164,8 +165,8 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     /**
-     * Builds a copy of the client with the interceptor, for use inside runs. The request factory cannot be wrapped
-     * instead, because {@code RestClient} does not expose it.
+     * Builds a copy of the client with the interceptor, for use inside runs. A copy is needed because
+     * {@code RestClient}, unlike {@code RestTemplate}, does not expose its request factory for wrapping.
      */
     private static RestClient adapt(RestClient client) {
         if (client instanceof BeanProxies.Intercepted || !needsInterceptor(initializers(client.mutate()))) {

@@ -58,13 +58,14 @@ final class WebClientTransport implements Transport<ClientResponse> {
         DONT_FOLLOW
     }
 
-    /** An encoded body. The content type is kept with the bytes, because it may contain their multipart boundary. */
+    /** An encoded body. The content type is kept with the bytes, because it may specify the multipart boundary. */
     @SuppressWarnings("ArrayRecordComponent")
     private record Body(byte[] bytes, MediaType type) {}
 
     /**
      * The client's redirect policy. It may remain unknown until the first request is sent. It is then set by
-     * {@link #choose}, or by an inner filter if the application added one to declare that redirects are disabled.
+     * {@link #choose}, or by a second {@link ConcordatExchangeFilter}, which the application can add to declare that it
+     * has disabled redirects.
      */
     final AtomicReference<RedirectPolicy> policy;
 
@@ -105,9 +106,9 @@ final class WebClientTransport implements Transport<ClientResponse> {
     ClientHttpConnector choose(Transports<ClientHttpConnector> connectors) {
         policy.set(connectors.followsRedirects ? RedirectPolicy.FOLLOW : RedirectPolicy.DONT_FOLLOW);
         return (method, uri, callback) -> connectors.forRun(newConnection).connect(method, uri, request -> {
-            // Close this connection after the response, so that the load balancer can route the next resend elsewhere.
-            // The JDK's client forbids the Connection header, so for that client forRun supplies a new connector
-            // instead.
+            // If a new connection was requested, close this one after the response, so that the load balancer can route
+            // the next attempt to another replica. The JDK's client forbids the Connection header, so with that client,
+            // forRun() supplies a new connector instead.
             if (newConnection && connectors.canCloseConnections()) {
                 request.getHeaders().setConnection("close");
             }

@@ -71,7 +71,8 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
     }
 
     /**
-     * Calls an in-JVM provider. Like any bean, it runs on this thread and shares the thread's request and transactions.
+     * Calls an in-JVM provider. As with an ordinary method call, the provider runs on this thread, and so shares the
+     * thread's current request and transactions.
      */
     private static Result callInJvm(Invoker<?> next, Invocation invocation) {
         if (Concordat.inTransaction() && next.getUrl().getParameter(Constants.ASYNC_KEY, false)) {
@@ -80,7 +81,10 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         return next.invoke(invocation);
     }
 
-    /** Strips any copied transaction header, which would make the provider prepare work that is never committed. */
+    /**
+     * Sends a call outside any transaction. A transaction header copied from another call would make the provider
+     * prepare work that is never committed, so the header is removed first.
+     */
     private static Result callWithoutTransaction(Invoker<?> next, Invocation invocation) {
         Wire.removeTransaction(invocation.getObjectAttachments());
         Wire.removeTransaction(RpcContext.getClientAttachment().getObjectAttachments());
@@ -124,7 +128,8 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
     }
 
     /**
-     * Builds the exception and also fails the run, because a mock or the failsafe strategy may swallow the exception.
+     * Returns the exception for a call that cannot take part in a transaction. This method also fails the run, because
+     * a Dubbo mock or the failsafe strategy may swallow the exception.
      */
     static RpcException refuse(URL url, Invocation invocation, String reason) {
         String message = Wire.path(url, invocation) + " cannot take part in a transaction: " + reason

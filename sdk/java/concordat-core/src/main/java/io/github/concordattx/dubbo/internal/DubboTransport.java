@@ -71,7 +71,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
                 return tries.invoke(next, invocation);
             }
 
-            // ConsumerFilter finds this attribute, and records in it each request that Dubbo sends to a provider.
+            // ConsumerFilter finds this attribute, and uses it to record each request that Dubbo sends to a provider.
             invocation.put(Tries.class, tries);
             return (latest == null ? cluster : nextProvider(cluster, invocation)).invoke(invocation);
         });
@@ -87,9 +87,9 @@ final class DubboTransport implements Transport<Supplier<Result>> {
     }
 
     /**
-     * Selects another provider when the previous one was busy or was not the holder. A sticky or consistenthash load
-     * balancer would keep choosing the same provider, so this uses round-robin over the providers that the routers
-     * allow.
+     * Selects another provider when the previous one was busy or was not the holder. A sticky or consistent-hash load
+     * balancer would keep choosing the same provider, so this method instead cycles through the providers that Dubbo's
+     * routing rules allow.
      */
     private Invoker<?> nextProvider(ClusterInvoker<?> cluster, Invocation invocation) {
         List<? extends Invoker<?>> providers = cluster.getDirectory().list(invocation).stream()
@@ -154,9 +154,9 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             attachments.putIfAbsent(Wire.OF_REQUEST.contains(lowerCase) ? lowerCase : name, values.get(0));
         });
 
-        // Record which application signed the header. Suppose that A calls B, which lacks this library, and Dubbo
-        // forwards A's header when B calls C. C can then see that the signer is not the sender, and reject the call,
-        // because B's work would commit outside the transaction.
+        // Record which application signed the header. Suppose that A calls B, and B calls C. If B does not use this
+        // library, its work commits outside the transaction, yet Dubbo still forwards A's header to C. This attachment
+        // lets C see that the signer is not the sender, and reject the call.
         if (attachments.get(CommonConstants.REMOTE_APPLICATION_KEY) instanceof String application) {
             attachments.put(Wire.SENDER, application);
         }

@@ -13,8 +13,9 @@ import org.apache.dubbo.rpc.RpcContext;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 /**
- * The outermost provider filter, apart from the filters that set up Dubbo's context. It hides the transaction header,
- * ends holds, and prepares the work once all other filters have processed the response.
+ * The outermost provider filter, apart from the filters that set up Dubbo's context. It removes the transaction header
+ * so that Dubbo does not forward it, and answers requests to end a hold. It also prepares a call's work once all other
+ * filters have processed the response.
  */
 @Activate(group = CommonConstants.PROVIDER, order = Integer.MIN_VALUE + 1)
 public final class ResponseFilter implements Filter, BaseFilter.Listener {
@@ -59,9 +60,9 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
                     + " Concordat.outside";
         }
 
-        // Suppose that A calls B, which lacks the library, and B calls this provider. Dubbo forwards A's header to us
-        // and our receipts to A, so A would never notice that B had committed on its own. Detect this by comparing the
-        // application that signed the header with the application that sent the call.
+        // Suppose that A calls B, which does not use this library, and B calls this provider. Dubbo forwards A's header
+        // to us and our receipts to A, so A would never notice that B had committed on its own. Detect this by
+        // comparing the application that signed the header with the application that sent the call.
         String signer = invocation.getAttachment(Wire.SENDER);
         String sender = invocation.getAttachment(CommonConstants.REMOTE_APPLICATION_KEY);
         if (signer != null && sender != null && !signer.equals(sender)) {
@@ -105,8 +106,8 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
     }
 
     /**
-     * A result that reveals its exception only to listeners, as an asynchronous result does. If a result fails
-     * synchronously, the Triple server sends the exception without the attachments, which the caller needs in order to
+     * A result that reveals its exception only to listeners, as an asynchronous result does. If the Triple server saw
+     * the exception directly, it would send a response without attachments. The caller needs those attachments to
      * detect a conflict or locate a hold.
      */
     @SuppressWarnings("serial")

@@ -18,14 +18,17 @@ import org.apache.dubbo.rpc.support.RpcUtils;
  * result is not enough: Dubbo drops the attachments of a response that contains an RpcException, and the failsafe
  * strategy turns a lost response into null.
  *
- * <p>Retries by the failover strategy are safe, like retries by a proxy. Only the last try's receipts count, so any
- * work prepared by earlier tries is rolled back.
+ * <p>Retries by the failover strategy are safe, just as retries by an HTTP proxy are. Only the last try's receipts
+ * count, so any work prepared by earlier tries is rolled back.
  */
 final class Tries {
     static final class Try {
         final Invoker<?> provider;
         final Invocation invocation;
-        /** With application-level service discovery, the provider's URL takes its interface name from this URL. */
+        /**
+         * The consumer URL, saved for the request that ends a hold. With application-level service discovery, Dubbo
+         * reads the provider's interface name from this URL.
+         */
         final URL consumerUrl = RpcContext.getServiceContext().getConsumerUrl();
 
         private volatile boolean succeeded;
@@ -125,8 +128,8 @@ final class Tries {
             return 200;
         }
 
-        // The provider's library may have rejected the call: it refused the transaction, the run's hold is in another
-        // provider, or no thread was free. The first word of the receipts attachment says which.
+        // The provider's library may have rejected the call because the provider refuses the transaction, does not have
+        // the run's hold, or has no free thread. The first word of the receipts attachment says which.
         return switch (last.receipts == null ? "" : last.receipts.split("[ ;]", 2)[0]) {
             case "refused" -> 403;
             case "elsewhere" -> 421;

@@ -53,7 +53,7 @@ public final class Branch {
         PARKED,
         /** The work was stored durably to await the decision. The branch has a receipt. */
         PREPARED,
-        /** The branch ended successfully without a prepare, because it only read or it committed in one phase. */
+        /** The branch ended successfully without a prepare, because it wrote nothing or committed in one phase. */
         COMPLETED
     }
 
@@ -237,7 +237,10 @@ public final class Branch {
         }
     }
 
-    /** Records an error from the library's own SQL, unless an earlier failure of the run may have caused it. */
+    /**
+     * Fails the run after an error in the library's own SQL. If the run has already failed, this reports the earlier
+     * failure instead, because it may have caused the error.
+     */
     ConcordatException failOwn(SQLException e) {
         run.checkTimeout();
         Failure earlier = run.failure();
@@ -275,7 +278,10 @@ public final class Branch {
         });
     }
 
-    /** Executes an application statement and records any conflict, in case the application swallows the exception. */
+    /**
+     * Executes an application statement. A conflict is recorded in the run, so that the run fails even if the
+     * application swallows the exception.
+     */
     public <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         setRunning(statement);
         try {
@@ -395,8 +401,8 @@ public final class Branch {
     /**
      * Begins the database transaction if necessary, and verifies that its isolation level is strict enough.
      *
-     * <p>A database transaction cannot change its level. If the branch began at READ COMMITTED and a later local
-     * transaction asks for REPEATABLE READ, the run therefore fails.
+     * <p>A database transaction cannot change its level once it has begun. For example, if the branch began at READ
+     * COMMITTED and a later local transaction asks for REPEATABLE READ, the run fails.
      *
      * @param ofLocalTransaction the level that the application set on its JDBC connection, or DEFAULT
      * @param singleStatement whether that connection is in auto-commit mode
@@ -440,12 +446,13 @@ public final class Branch {
     }
 
     /**
-     * Fails the run if a local transaction would unknowingly reuse an earlier snapshot. In InnoDB at REPEATABLE READ,
-     * the first nonlocking read establishes the snapshot for the whole branch. Suppose that a later local transaction
-     * locks a row and then reads. Without Concordat, it would get a new snapshot and see everything committed before it
-     * acquired the lock. In the branch, it gets the old snapshot and may read stale data. The library cannot tell
-     * whether that matters, so the application must choose: READ COMMITTED for current data, or an explicit REPEATABLE
-     * READ to accept the shared snapshot.
+     * Fails the run if a local transaction would silently reuse an earlier snapshot.
+     *
+     * <p>In InnoDB at REPEATABLE READ, the first nonlocking read establishes the snapshot for the whole branch. Suppose
+     * that a later local transaction locks a row and then runs a query. Without Concordat, the query would get a new
+     * snapshot and see everything committed before the lock was acquired. In the branch, it gets the old snapshot and
+     * may read stale data. The library cannot tell whether that matters, so the application must choose: READ COMMITTED
+     * for current data, or an explicit REPEATABLE READ to accept the shared snapshot.
      */
     public void checkSharedSnapshot() {
         boolean isDeclared = options.isolation() == Isolation.REPEATABLE_READ;
@@ -453,8 +460,8 @@ public final class Branch {
             return;
         }
 
-        // Tailor the advice to the role. An application can be both a service and a caller, and its routes' level does
-        // not apply to the transactions that it begins.
+        // Name the option that applies to this request. An application can be both a service and a caller, and the
+        // isolation level set on its routes does not apply to the transactions that it begins.
         boolean isService = run.role == RunState.Role.SERVICE;
         String owner = !isService ? "the outermost transaction" : continued ? "the whole service" : "the route";
         String inSpring = isService
@@ -472,8 +479,8 @@ public final class Branch {
     }
 
     /**
-     * Returns whether rolling back to a savepoint could allow a lost update, because it releases row locks and the
-     * isolation level offers no other protection.
+     * Returns whether rolling back to a savepoint could allow a lost update. That is the case if the rollback releases
+     * row locks and the isolation level offers no other protection.
      */
     public boolean losesLocksAtRollback() {
         return dialect.rollsBackRowLocks() && !IsolationLevels.isStricter(actualIsolation(), Isolation.READ_COMMITTED);
@@ -558,8 +565,8 @@ public final class Branch {
     }
 
     /**
-     * Rolls back the branch and releases its connection. Does neither if the branch is prepared. Any thread may call
-     * this method.
+     * Rolls back the branch and releases its connection, unless the branch is prepared. Any thread may call this
+     * method.
      */
     public void rollback() {
         cancelStatement();
@@ -572,7 +579,7 @@ public final class Branch {
 
     /**
      * Releases the connection, rolling back any unprepared work. Unlike {@link #rollback}, this also releases the
-     * connection of a prepared branch, which the database's agent then commits or rolls back.
+     * connection of a prepared branch, leaving the agent to commit or roll back that branch.
      */
     public void close() {
         cancelStatement();
@@ -701,8 +708,9 @@ public final class Branch {
      * prevents lost updates.
      *
      * <p>That protection ends with the branch. Suppose that this call reads a balance of 10, and the caller's next call
-     * writes 11 in a new branch. The database would not notice a concurrent update between the two. Every response,
-     * even an error such as 404, therefore reports the read, so that the caller can reject the write (L3).
+     * writes 11 in a new branch. The database would not notice a concurrent update between the two calls. The service
+     * therefore reports the read in its response, even in an error response such as a 404, so that the caller can
+     * reject the write (rule L3 in docs/design/libraries/request.md).
      */
     private boolean mayHaveProtectedRead() {
         if (run.terms.serializable()) {
@@ -719,8 +727,8 @@ public final class Branch {
     }
 
     /**
-     * Returns whether the physical connection is closed. This asks the driver directly, because the library's
-     * statements bypass the pool, which therefore never sees their errors.
+     * Returns whether the physical connection is closed. This asks the driver directly, because the pool may not know:
+     * the library's statements bypass the pool, so it never sees their errors.
      */
     private static boolean isLost(Connection connection) throws SQLException {
         return connection.unwrap(Connection.class).isClosed();

@@ -163,10 +163,13 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
     /**
-     * Returns whether the branch must be prepared even if it wrote nothing. There are two such cases. First, a service
-     * that has registered commit or rollback callbacks needs the run's outcome, and learns it by polling the state of a
-     * prepared branch. That branch is said to be <em>watched</em>. Second, in a serializable run, the database must
-     * keep tracking the branch's reads until the decision (rule L17 in docs/design/serializable.md).
+     * Returns whether the branch must be prepared even if it wrote nothing. This is true in two cases.
+     *
+     * <p>First, a service with commit or rollback callbacks polls one of its branches to learn the run's outcome. That
+     * branch is said to be <em>watched</em>, and it can be polled only if it is prepared.
+     *
+     * <p>Second, in a serializable run, the database must keep tracking the branch's reads until the decision is made
+     * (rule L17 in docs/design/serializable.md).
      */
     final boolean isPreparedEvenIfOnlyRead(boolean watched) {
         return watched || state.terms.serializable();
@@ -206,7 +209,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Commits or rolls back the prepared branch. */
     abstract void settle(boolean commit) throws SQLException;
 
-    /** Returns the query for the prepared branch's outcome, or null. Pass the same argument as to {@link #prepare}. */
+    /**
+     * Returns the query for the prepared branch's outcome, or null. {@code watchedUntil} must be the value that was
+     * passed to {@link #prepare}.
+     */
     String outcomeQuery(long watchedUntil) {
         return null;
     }
@@ -217,9 +223,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns the database's participant names if the isolation level prevents lost updates there, and otherwise an
-     * empty list. Call this after the branch ends. The protection ends with the branch, so the run must not write to
-     * these participants afterwards: a write based on this branch's reads could overwrite a concurrent update.
+     * Returns the participant names under which the database is registered, or an empty list if the given isolation
+     * level does not prevent lost updates there. Call this after the branch ends.
+     *
+     * <p>The run must not write to these participants afterwards. The isolation level offers no protection once the
+     * branch has ended, so a write based on the branch's reads could overwrite a concurrent update.
      */
     List<String> protectedReads(Isolation level) throws SQLException {
         return List.of();
@@ -237,14 +245,18 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns whether {@link #endCall} can undo a statement's changes to settings, which requires knowing their names.
+     * Returns whether {@link #endCall} can undo a statement's changes to settings. It can do so only if the names of
+     * all the changed settings are known.
      */
     public final boolean canRestore(SqlText text) {
         return !text.sessionSettings().contains(SqlText.UNKNOWN)
                 && !text.localSettings().contains(SqlText.UNKNOWN);
     }
 
-    /** Restores the settings that the session had when the branch began. The next call may be for another tenant. */
+    /**
+     * Restores the settings that the session had when the branch began. The hold's next call must not inherit any
+     * changes, because it may be for another tenant.
+     */
     public void endCall() throws SQLException {}
 
     // Application statements
@@ -313,7 +325,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Cancels the deferred release, keeping the savepoint and its settings. See {@link #canCancelRelease}. */
     public void cancelRelease() {}
 
-    /** Asks whether the branch has ever written, including rolled-back writes. Deferred SQL is not flushed. */
+    /** Returns whether the branch has ever written, even if the write was rolled back. Sends no deferred SQL. */
     public boolean hasEverWritten() throws SQLException {
         return hasWritten();
     }
@@ -327,9 +339,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      * Returns a probe that asks the database whether the branch has written since this method was called. The SQL text
      * alone cannot show that, because a SELECT may call a stored function that writes.
      *
-     * <p>Set a savepoint immediately after calling this method. PostgreSQL tracks writes per savepoint, so the probe is
-     * valid only while that savepoint is the outermost one. The savepoints that mark the start of each call in a hold
-     * do not count.
+     * <p>Set a savepoint immediately after calling this method. In PostgreSQL, the probe checks for writes in the
+     * outermost savepoint, ignoring those that mark the start of each call in a hold. The probe is therefore valid only
+     * while the new savepoint is in that position.
      */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -350,8 +362,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public void endLocalSettings() {}
 
     /**
-     * Replaces {@link #endLocalSettings} when consecutive queries have shared one savepoint to save round trips.
-     * Settings were not restored between those queries, so the run fails if any of them changed one.
+     * Called instead of {@link #endLocalSettings} when consecutive queries have shared one savepoint to save round
+     * trips. If one of the queries changed a setting, the change may have leaked into the later ones, so the run fails.
      */
     public void endSharedReads() {}
 
@@ -423,8 +435,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                 || (e.getErrorCode() == 1305 && message.contains("PROCEDURE"));
 
         // Concordat's routines raise YC002 if the database cannot take part at the moment, and YC001 if the run already
-        // has a branch there. PostgreSQL raises 25006 in a read-only transaction, and 0A000 if the transaction used a
-        // feature that cannot be prepared.
+        // has a branch there. PostgreSQL raises 25006 for a write in a read-only transaction, and 0A000 if the
+        // transaction cannot be prepared because it used a feature such as NOTIFY.
         if (sqlState.equals("YC002")) {
             state.markUnavailable();
         }

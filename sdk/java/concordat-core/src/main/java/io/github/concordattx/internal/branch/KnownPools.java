@@ -12,9 +12,9 @@ import java.util.stream.Collectors;
 import javax.sql.DataSource;
 
 /**
- * Recognizes data sources whose connections are interchangeable. This matters because the library serves all of a
- * request's checkouts from a data source with one connection. If a data source routed connections or selected a tenant
- * on checkout, later statements would silently go to the wrong database or tenant.
+ * Recognizes data sources whose connections are interchangeable. This matters because a request gets the same physical
+ * connection every time it calls getConnection on a data source. If a data source routed connections or selected a
+ * tenant on checkout, later statements would silently go to the wrong database or tenant.
  *
  * <p>This class also reads pool settings that JDBC does not expose. It uses reflection, so that the library does not
  * depend on any pool.
@@ -65,8 +65,8 @@ public final class KnownPools {
     private static final List<String> URL_GETTERS = List.of("getJdbcUrl", "getUrl", "getURL");
 
     /**
-     * URL prefixes of unsupported databases. Any other URL may belong to a wrapper around a supported driver, so its
-     * database can be identified only after connecting.
+     * URL prefixes of unsupported databases. This is a deny list because an unfamiliar URL may belong to a wrapper
+     * around a supported driver. In that case, the database can be identified only after connecting.
      */
     private static final List<String> UNSUPPORTED_DRIVERS = List.of(
             "jdbc:h2:", "jdbc:hsqldb:", "jdbc:derby:", "jdbc:sqlite:", "jdbc:oracle:", "jdbc:sqlserver:", "jdbc:db2:");
@@ -102,7 +102,8 @@ public final class KnownPools {
      * transaction manager is configured.
      */
     public static boolean belongsToJta(DataSource pool) {
-        // Agroal's API package contains only the no-op integration, so any other class means that JTA is in use.
+        // Agroal's API package contains only the no-op transaction integration, so a class from any other package means
+        // that JTA is in use.
         Object integration = get(pool, "getConfiguration.connectionPoolConfiguration.transactionIntegration");
         boolean isAgroalUnderJta =
                 integration != null && !integration.getClass().getName().startsWith("io.agroal.api.");

@@ -16,10 +16,11 @@ import java.util.Set;
  * Implements a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, XA END and XA
  * PREPARE.
  *
- * <p>A branch that only read can usually skip the prepare. Because a SELECT may call a function that writes, this class
- * verifies that nothing was written by comparing the session's write counters (Handler_write and related status
- * variables). The library's queries specify their own row limit, so that the session's sql_select_limit cannot hide
- * their results.
+ * <p>A branch that wrote nothing can usually skip the prepare. However, even a SELECT may call a function that writes,
+ * so this class checks whether the session's write counters (Handler_write and related status variables) have changed.
+ *
+ * <p>The library's queries specify their own row limit, so that the session's sql_select_limit cannot hide their
+ * results.
  *
  * <p>Some queries use executable comments to serve both databases: only MariaDB executes a comment marked {@code M!},
  * and only MySQL executes one marked {@code !80000}.
@@ -32,14 +33,14 @@ final class Mysql extends Dialect {
                     + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
     /**
-     * Reads innodb_snapshot_isolation, which exists only in MariaDB. MySQL gets a constant instead, because running
-     * SHOW VARIABLES there would change the write counters.
+     * Reads innodb_snapshot_isolation, which exists only in MariaDB. On MySQL, the query selects a constant instead,
+     * because SHOW VARIABLES would change the write counters there.
      */
     static final String SNAPSHOT_ISOLATION =
             "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
                     + " /*!80000 SELECT 'OFF' LIMIT 1 */";
 
-    /** Error codes that end the session: the connection was killed, or was idle for too long. */
+    /** Error codes that mean the session has ended: the connection was killed, or was idle for too long. */
     static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
 
     /** Error codes that confirm a rollback: deadlock, read-only server, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK. */
@@ -48,7 +49,7 @@ final class Mysql extends Dialect {
     /** The prefix that qualifies routine names with their database, such as {@code `concordat_bank`.}. */
     private String routines = "";
 
-    /** The default database to restore when a held call ends, or null if the call has not switched databases. */
+    /** The default database to restore when a call in a hold ends, or null if the call has not switched databases. */
     private String catalogToRestore;
 
     /** Whether the SQL of any statement looked like a write, which makes comparing the counters unnecessary. */
@@ -74,8 +75,9 @@ final class Mysql extends Dialect {
 
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
-        // Concordat's stored routines are in a separate database: concordat_bank, if the application's is named bank.
-        // Resolve the name now, because the application may switch to a tenant's database later.
+        // Concordat's stored routines are in a separate database that is named after the application's (for example,
+        // concordat_bank for bank). Resolve the name now, because the application may switch to a tenant's database
+        // later.
         String catalog = connection.getCatalog();
         routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
 
@@ -83,10 +85,10 @@ final class Mysql extends Dialect {
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
-            // With transactionReplay, the MariaDB driver replays the transaction in a new session after losing its
-            // connection. Connector/J 3.4 also replays the statement that preceded the transaction, so make that
-            // statement a no-op. If begin_branch were replayed, the library would mistake the new session for the
-            // original, and the work could be committed twice.
+            // Keep begin_branch from being replayed. With transactionReplay, the MariaDB driver replays the transaction
+            // in a new session after losing its connection, and version 3.4 also replays the statement just before the
+            // transaction. If that were begin_branch, the library would mistake the new session for the original, and
+            // the work could be committed twice. Sending a no-op in between prevents this.
             run("DO 0");
         }
         if (isolation != Isolation.DEFAULT) {
@@ -94,9 +96,9 @@ final class Mysql extends Dialect {
         }
         run("XA START " + xid());
         if (state.isHeldCall() || state.terms.serializable()) {
-            // These branches must keep their read locks and snapshot. InnoDB releases both on a rollback to a savepoint
-            // that was set before the transaction first accessed a table. hold_branch therefore accesses a table now,
-            // before any savepoint exists.
+            // A held or serializable branch must keep its read locks and snapshot when it rolls back to a savepoint.
+            // InnoDB releases both if the savepoint was set before the transaction first accessed a table. hold_branch
+            // therefore accesses a table now, before any savepoint exists.
             run(call("hold_branch", ""));
         }
     }
@@ -216,7 +218,10 @@ final class Mysql extends Dialect {
         return known.isEmpty() && pool.onlyParticipant != null ? pool.onlyParticipant : known;
     }
 
-    /** Returns the database's participant names if the given isolation level prevents lost updates there. */
+    /**
+     * Returns the participant names under which the database is registered, or an empty list if the given isolation
+     * level does not prevent lost updates there.
+     */
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
         return ResponseHeader.parseParticipants(

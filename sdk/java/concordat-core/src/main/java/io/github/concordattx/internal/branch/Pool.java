@@ -27,22 +27,22 @@ public final class Pool {
     /** The auto-commit mode of connections fresh from the pool. */
     private volatile boolean autoCommit = true;
     /**
-     * The latest receipt that PostgreSQL returned on each physical connection. Part of a receipt is the same for every
-     * branch, so the library can build the next receipt without a round trip. A restart or failover invalidates the
-     * cached receipt, but also closes its connection.
+     * The latest receipt that PostgreSQL returned on each physical connection. The library reuses the part that is the
+     * same for every branch, so that it can build the next receipt without a round trip. A stale entry is never used:
+     * the restart or failover that invalidates it also closes its connection.
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
     /**
-     * The isolation levels at which a PostgreSQL branch has begun successfully. At these levels, later branches may
-     * begin in the same round trip as their first statement. Levels are tracked separately because a standby, for
-     * example, rejects only SERIALIZABLE.
+     * The isolation levels at which a PostgreSQL branch has begun successfully. Later branches may begin in the same
+     * round trip as their first statement only at these levels, because an error in a combined round trip is harder to
+     * attribute. Success at one level says nothing about another: a standby, for example, rejects only SERIALIZABLE.
      */
     final Set<Isolation> provenLevels = ConcurrentHashMap.newKeySet();
     /** Whether the database is PostgreSQL. It is false until the first branch has connected. */
     volatile boolean knownAsPostgres;
     /**
-     * Whether the MariaDB driver's transactionReplay option, which repeats a transaction after a reconnect, is known to
-     * be off.
+     * Whether the MariaDB driver's transactionReplay option is known to be off. That option makes the driver repeat a
+     * transaction after reconnecting.
      */
     volatile boolean knownWithoutReplay;
     /**
@@ -87,8 +87,8 @@ public final class Pool {
     }
 
     /**
-     * Copies the auto-commit mode from the wrapper that acquired the branch's connection. If a pool is wrapped twice,
-     * this wrapper may never have seen a connection from which to read the mode.
+     * Copies the auto-commit mode from another wrapper of the same pool. A wrapper learns the mode when it acquires a
+     * connection. Two wrappers of one pool share a branch, however, and only one of them acquires its connection.
      */
     public void inheritAutoCommit(Pool other) {
         autoCommit = other.autoCommit;

@@ -43,9 +43,9 @@ final class Postgres extends Dialect {
     private static final String RELEASE = "RELEASE SAVEPOINT ";
     /**
      * The SQLSTATE with which begin_branch asks the library to track settings. The library cannot see a SET inside one
-     * of the application's stored functions, so an administrator can list the affected settings in the database. If
-     * such a list exists, the branch must begin again, this time calling remember_settings first to record their
-     * values.
+     * of the application's stored functions, so an administrator can store a list of the affected settings in the
+     * database. If begin_branch finds such a list, it raises this error. The library then begins the branch again, this
+     * time calling remember_settings first to record the settings' initial values.
      */
     private static final String LISTS_SETTINGS = "YC006";
 
@@ -73,12 +73,12 @@ final class Postgres extends Dialect {
     /** Whether the opening statements are known to have succeeded. */
     private boolean begun;
     /**
-     * The error from a round trip that combined the opening statements with the application's first statement. It is
-     * kept until we know which part failed, and is otherwise null.
+     * The error from a round trip that combined the opening statements with the application's first statement, or null.
+     * It is kept until the library knows which of the two failed.
      */
     private SQLException carrierError;
 
-    /** Whether the branch may be prepared but has not yet passed its serializability check. */
+    /** Whether a prepare has been attempted but the branch has not yet passed its serializability check. */
     private boolean awaitsValidation;
 
     /** Whether an INSERT, UPDATE or DELETE has succeeded, in which case the branch is assumed to have written. */
@@ -120,8 +120,8 @@ final class Postgres extends Dialect {
     boolean needsPrepare(boolean watched) throws SQLException {
         queueRestore(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
-        // If the branch will certainly be prepared, save a round trip by deriving its receipt from the connection's
-        // previous receipt. mark_branch validates the result.
+        // If the branch will certainly be prepared, save a round trip by deriving its receipt from the last one issued
+        // on this connection. mark_branch later validates the derived receipt.
         Connection physical = connection.unwrap(Connection.class);
         Receipt last = pool.lastReceipts.get(physical);
         if (last != null && (changedRows || state.terms.serializable())) {
@@ -165,8 +165,8 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Ends a branch that only read. This uses COMMIT, because ROLLBACK would undo the application's session settings,
-     * such as a final reset of search_path.
+     * Ends a branch that wrote nothing. This uses COMMIT, because ROLLBACK would undo the application's changes to
+     * session settings, such as resetting search_path before it closes the connection.
      */
     @Override
     void endRead() throws SQLException {
@@ -174,9 +174,10 @@ final class Postgres extends Dialect {
         restoreSession();
     }
 
-    /** Sends the statements that end the transaction and keep its work. */
+    /** Sends the given statements, which must end the transaction by preparing or committing it. */
     private void end(String... statements) throws SQLException {
-        // Transfer even if keptLocks is empty, because the last statement may have taken a lock.
+        // Convert the branch's session-level advisory locks to transaction-level locks. Do this even if keptLocks is
+        // empty, because the last statement may have taken a lock that is not listed there yet.
         if (usedSessionLocks) {
             pending.add("CALL concordat.transfer_locks('" + keptLocks + "', '" + exemptLocks + "')");
         }
@@ -185,8 +186,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Runs a step, and clears the cached receipts of all the pool's connections if it fails. After a database restart
-     * or failover they are all stale, and would make a retry on another connection fail too.
+     * Runs a step. If the step fails, this clears the cached receipts of all the pool's connections. The cause may be a
+     * database restart or failover, which makes all those receipts stale, so a retry on another connection would
+     * otherwise fail too.
      */
     private <T> T forgettingReceiptsOnError(Work<T, SQLException> step) throws SQLException {
         try {
@@ -204,7 +206,7 @@ final class Postgres extends Dialect {
 
     @Override
     void rollback() throws SQLException {
-        if (!begun || !usedSessionLocks) { // Keep locks that predate the branch, such as a connect hook's.
+        if (!begun || !usedSessionLocks) { // Keep any earlier locks, such as those taken by a connect hook.
             run("ROLLBACK");
         } else {
             // Release the branch's session locks before the connection returns to the pool. Use the same round trip,
@@ -222,8 +224,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Rolls back a branch that was prepared but failed its serializability check, since other serializable branches are
-     * waiting for it. This is safe without the agent: the receipt was never sent, so the branch cannot commit.
+     * Rolls back a branch that was prepared but failed its serializability check. This is not left to the agent,
+     * because other serializable branches may be waiting for this one. It is safe because the receipt was never sent,
+     * so the branch cannot commit.
      */
     private void rollBackUnvalidated() {
         try {
@@ -298,9 +301,9 @@ final class Postgres extends Dialect {
         }
         keepLocks(text); // If this queries the database, it also sends the opening statements.
 
-        // Send the queued SQL now, unless execute() can combine it with the application's statement. Errors in a
-        // combined round trip are harder to attribute, so combine them only after a branch has begun successfully on
-        // this pool at this isolation level.
+        // Send the queued SQL now, unless execute() can combine it with the application's statement. When a combined
+        // round trip fails, it is harder to tell which part caused the error. The two are therefore combined only after
+        // a branch has begun successfully on this pool at this isolation level.
         boolean canDeferBegin = pendingBegin != null && pool.provenLevels.contains(pendingBegin.isolation);
         if (!mayCarryBegin || !canDeferBegin || text.changesSettings()) {
             flush();
@@ -353,10 +356,11 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Makes session-level advisory locks last until the global commit. Suppose that a handler takes a lock, writes and
-     * unlocks. The next session to get the lock would not see the write, which is not committed yet. The keep_locks
-     * routine therefore acquires each lock a second time, so that it survives the handler's unlock. The routine runs
-     * before and after every statement that takes or releases such a lock.
+     * Makes session-level advisory locks last until the global commit. Suppose that a handler takes a lock, writes a
+     * row, and releases the lock. The next session to get the lock would not see the write, which is not committed yet.
+     * The keep_locks routine therefore acquires each lock a second time. Advisory locks stack, so the lock is still
+     * held after the handler releases it. The routine runs before and after every statement that takes or releases such
+     * a lock.
      */
     private void keepLocks(SqlText text) throws SQLException {
         boolean changes = text.changesAdvisoryLocks();
@@ -529,7 +533,7 @@ final class Postgres extends Dialect {
         if (pendingBegin != null) {
             return sendBegin(statements, this::runBegin);
         }
-        if (!begun) { // The next statement could run outside a branch.
+        if (!begun) { // Stop here, or the next statement could run outside a branch.
             throw new SQLException(
                     "the first statement failed in the driver, so the branch may not have begun", carrierError);
         }
@@ -580,9 +584,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Sends the opening statements with bind parameters. Most branches then use identical SQL, which the driver can
-     * keep prepared to save parsing. Whether the driver prepares it on the server depends on the driver's usual
-     * settings, so this remains compatible with connection poolers.
+     * Sends the opening statements with bind parameters. Most branches then use identical SQL, so the driver can reuse
+     * a prepared statement and avoid parsing it again. This remains compatible with connection poolers, because the
+     * driver's own configuration still determines whether statements are prepared on the server.
      */
     private List<String> runBegin(List<String> statements, Begin begin) throws SQLException {
         String text = String.join("; ", statements);

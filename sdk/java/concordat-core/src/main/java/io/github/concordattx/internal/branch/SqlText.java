@@ -59,7 +59,7 @@ public record SqlText(
         SETS_ISOLATION,
         /** Takes a PostgreSQL transaction-level advisory lock. */
         TRANSACTION_LOCK,
-        /** Is a query that calls no functions other than built-in ones without side effects. */
+        /** Is a query whose function calls, if any, are all to built-in functions that have no side effects. */
         PLAIN,
         /** Is any statement that is not {@link #PLAIN}. */
         NOT_PLAIN
@@ -83,8 +83,8 @@ public record SqlText(
     }
 
     /**
-     * Returns whether the SQL appears free of side effects. It could still read a view that calls a function, and that
-     * function could write or change a setting.
+     * Returns whether the SQL appears free of side effects. This is no guarantee: the SQL could read a view whose
+     * definition calls a function, and that function could write data or change a setting.
      */
     public boolean isPlainRead() {
         return has(Form.PLAIN) && !has(Form.NOT_PLAIN) && traits.isEmpty();

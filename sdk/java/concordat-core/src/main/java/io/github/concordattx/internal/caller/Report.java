@@ -14,9 +14,9 @@ import java.util.List;
 import java.util.Map;
 
 /**
- * Collects the summary of a transaction that the console displays (L14). Without this report, the cluster would know
- * nothing about runs that roll back before asking to commit. Reports omit error messages, which may contain application
- * data.
+ * Collects a transaction's summary for display in the console (rule L14 in docs/design/libraries). Without this report,
+ * the cluster would know nothing about runs that roll back before asking to commit. Reports omit error messages, which
+ * may contain application data.
  */
 final class Report {
     private static final int MAX_NAME = 100;
@@ -35,7 +35,7 @@ final class Report {
 
     private ClusterClient.Status status;
     private CallLog calls;
-    /** Whether the latest run rolled back without the cluster recording it, so that a separate report is needed. */
+    /** Whether a separate report is needed, because the cluster has no record of the latest run's rollback. */
     private boolean mustReport;
 
     Report(String name) {
@@ -123,8 +123,8 @@ final class Report {
     }
 
     /**
-     * Reports a rollback after the final run. A commit needs no separate request: the commit request carries the
-     * report.
+     * Sends the report if the final run rolled back without the cluster's knowledge. If the run committed, its commit
+     * request has already delivered the report.
      */
     void sendIfNews(ClusterClient cluster) {
         if (mustReport) {

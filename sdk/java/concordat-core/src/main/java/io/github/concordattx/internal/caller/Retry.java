@@ -22,7 +22,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
 
 /**
- * Retries a transaction function until a run commits, fails permanently, or exhausts the retry limit or deadline.
+ * Retries a transaction function until a run commits or fails permanently, or the retry limit or deadline is reached.
  *
  * <p>Each execution of the function is a {@link Run}. Only transient failures, such as deadlocks and lock timeouts, are
  * retried, after a randomized backoff. If the application supplied its own transaction id as an idempotency key, this
@@ -99,7 +99,7 @@ final class Retry {
                 last = cutShort ? last : failed.exception;
 
                 // A SecondCall error can be caused by a proxy that sent one call twice, so it is retried a few times.
-                // If it keeps recurring, the application itself is making both calls.
+                // If the error persists, the application itself must be making both calls.
                 boolean keepsCallingTwice =
                         last instanceof ConcordatException.SecondCall && ++repeatedCalls > MAX_REPEATED_CALLS;
                 if (!failed.retryable || keepsCallingTwice) {

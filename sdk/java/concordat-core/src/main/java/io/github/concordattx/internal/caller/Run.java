@@ -26,6 +26,8 @@ import java.util.stream.Stream;
  * and asks the cluster to commit. <em>Release</em> tells the cluster that the caller has given up, so that the branches
  * can be rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not
  * roll back until the cluster confirms an abort. A successful one-phase commit needs neither request.
+ *
+ * <p>Labels such as L16 and H8 refer to the rules in docs/design/libraries.
  */
 final class Run {
     /**
@@ -138,7 +140,7 @@ final class Run {
         return value;
     }
 
-    /** Prepares the services' holds and the caller's own branches, and rolls back if any of them fails. */
+    /** Prepares the services' holds and the caller's own branches, and rolls back if preparation fails. */
     private void prepare() throws Failed {
         try {
             own = request.prepare(null, false);
@@ -172,7 +174,8 @@ final class Run {
             throw new Failed(UnknownOutcomes.ofOnePhase(request.run.id, ofBranch.unknown()), false);
         }
 
-        // Once the branch has committed, ignore any failure that the timeout or another thread recorded meanwhile.
+        // A timeout or another thread may have failed the run during the commit. Ignore that failure if the branch
+        // committed.
         if (!ofBranch.committed()) {
             giveUpIfFailed();
         }
@@ -228,16 +231,18 @@ final class Run {
         Map<String, Object> fields =
                 new HashMap<>(Map.of("run", request.run.terms.run(), "since", status.index(), "receipts", receipts));
         if (request.sender.tickets.areUsed()) {
-            // Have the agents end any unreachable holds, such as a hold whose first response was lost (H8).
+            // Ask the agents to roll back any holds that the caller cannot end itself. For example, if a service's
+            // first response was lost, the caller never learned of that service's hold (H8).
             fields.put("held", true);
         }
         return fields;
     }
 
     /**
-     * Returns whether the Submit must name this run in addition to the transaction id. It must if there are receipts,
-     * which always belong to a specific run. It also must if the application chose the id, so that the cluster can tell
-     * this run from another caller's submission of the same id and payloads.
+     * Returns whether the Submit must name this run in addition to the transaction id. Receipts always belong to a
+     * specific run, so a Submit with receipts must name it. The run is also needed if the application chose the id,
+     * because the cluster must be able to distinguish this Submit from another caller's Submit with the same id and
+     * payloads.
      */
     private boolean namesRun() {
         return chosenId || !all().isEmpty();
@@ -285,7 +290,8 @@ final class Run {
         if (reply.outcome() == Outcome.ABORT) {
             settle(false);
 
-            // An ABORT is final for its id, so only a transaction that gets a new id can be retried.
+            // An aborted id can never commit, so a retry needs a new id. That rules out a retry if the application
+            // chose the id.
             boolean retryable = !chosenId && reply.text("/reason/code").equals("CONFLICT");
             throw new Failed(error, retryable);
         }
@@ -362,9 +368,9 @@ final class Run {
     }
 
     /**
-     * Returns the fields that every Submit contains. The field {@code since} is a log position from before the first
-     * Submit. The cluster eventually forgets old transactions, and uses this position to verify that an unknown id is
-     * new rather than forgotten.
+     * Returns the fields that every Submit contains. The field {@code since} is a position in the cluster's log,
+     * obtained before the transaction was first submitted. Because the cluster eventually forgets old transactions, it
+     * needs this position to verify that an unknown id is new rather than forgotten.
      */
     static Map<String, Object> submission(
             String id, boolean chosen, ClusterClient.Status status, Map<String, String> payloads) {

@@ -26,7 +26,8 @@ public final class TestModeCoordinator implements Coordinator {
 
     private final Set<String> committed = ConcurrentHashMap.newKeySet();
     /**
-     * Whether to roll back the first run of each retryable transaction, to expose side effects that a retry repeats.
+     * Whether to roll back and retry the first run of each retryable transaction. This exposes side effects that are
+     * unsafe to repeat.
      */
     private volatile boolean forceRetry;
     /** Receives the participant name and JSON of each committed payload. */

@@ -50,8 +50,8 @@ public final class ClusterClient {
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
     /**
-     * The maximum backoff between tries. The client gives up if the next backoff would pass the deadline, so a request
-     * can fail up to this long before its deadline.
+     * The maximum backoff between tries. The client gives up if the next backoff would end after the deadline, so a
+     * request can fail early by as much as this amount.
      */
     public static final long MAX_PAUSE = 500;
 
@@ -105,8 +105,8 @@ public final class ClusterClient {
 
         /**
          * Returns the Concordat-Cluster header for a run that began with this status. If the cluster has since been
-         * restored, the header names the new timeline. If {@code latest} comes from an unrelated cluster, the header
-         * still names the original one, because no other cluster can know the run's outcome.
+         * restored, the header names the new timeline. But if {@code latest}, the most recent status, comes from an
+         * unrelated cluster, the header still names the original cluster, because no other can know the run's outcome.
          */
         String clusterHeaderFor(Status latest) {
             String idAndSlash = cluster.substring(0, cluster.indexOf('/') + 1);
@@ -240,7 +240,7 @@ public final class ClusterClient {
     /** The cached status, or null if the last discovery found no leader or a try has failed since. */
     private volatile Status status;
 
-    /** The error from the last discovery if the query failed on every node, and otherwise null. */
+    /** One node's error if the last discovery failed on every node, and otherwise null. */
     private volatile Reply searchError;
 
     /** The node at which a try last failed, or -1. The next discovery avoids this node. */
@@ -256,10 +256,12 @@ public final class ClusterClient {
     }
 
     /**
-     * Returns a recent status. If {@code beforeRun} is set, this method first waits until no Submit is being resent
-     * after an unanswered try (see {@link #submit} for the exception). An unanswered Submit may mean that there is no
-     * leader. Every new run would then leave behind prepared branches, which would hold their locks until a leader is
-     * elected (L8).
+     * Returns a recent status.
+     *
+     * <p>An unanswered Submit may mean that there is no leader. Every new run would then leave behind prepared
+     * branches, which would hold their locks until a leader is elected. Therefore, if {@code beforeRun} is set, this
+     * method first waits until the client has stopped resending unanswered Submits. It does not wait for Submits with
+     * payloads; see {@link #submit} and rule L8 in docs/design/libraries.
      */
     public Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
@@ -284,7 +286,7 @@ public final class ClusterClient {
         }
     }
 
-    /** Returns whether resending cannot help, for example because a certificate is invalid. */
+    /** Returns whether the error is permanent, as with an invalid certificate, so that resending is pointless. */
     private static boolean isFinal(Reply error) {
         for (Throwable e = error.cause; e != null; e = e.getCause()) {
             if (e instanceof CertificateException) {
@@ -398,8 +400,10 @@ public final class ClusterClient {
 
     /**
      * Reloads the credentials, and replaces the HTTP client if they changed. If the files are unreadable, the existing
-     * client is kept. Reloading during leader discovery is sufficient, because discovery runs whenever the status is
-     * older than {@link #STATUS_LIFE} and after a failed try, such as one with an expired certificate.
+     * client is kept.
+     *
+     * <p>Only leader discovery calls this method. This is sufficient, because discovery runs whenever the status is
+     * older than {@link #STATUS_LIFE}. It also runs after a try fails, for example because a certificate has expired.
      */
     private void readCredentials(String id) {
         Connector last = connector;
@@ -452,9 +456,9 @@ public final class ClusterClient {
     }
 
     /**
-     * Asks the cluster to abandon a run, even if this thread is interrupted. This waits at most 1 s, after which the
-     * request continues in the background so that it can still free the locks. If it never succeeds, the agents roll
-     * back the branches when the run times out.
+     * Asks the cluster to abandon a run, even if this thread is interrupted. This method waits at most 1 s. After that,
+     * the request continues in the background, so that the run's locks can still be freed. If the request never
+     * succeeds, the agents roll back the branches when the run times out.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     public Outcome release(Status start, String id, Map<String, Object> body) {

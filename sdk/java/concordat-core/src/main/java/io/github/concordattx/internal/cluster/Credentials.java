@@ -24,7 +24,10 @@ import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509TrustManager;
 
-/** The PEM text of a client's certificates and key, and of the CAs that it trusts. Either may be empty. */
+/**
+ * A client's TLS credentials as PEM text. {@code identity} contains the client's certificates and key, and
+ * {@code authorities} contains the CAs that it trusts. Either may be empty.
+ */
 record Credentials(String identity, String authorities) {
     private static final Pattern BLOCK = Pattern.compile("-----BEGIN ([A-Z ]+)-----([^-]*)-----END \\1-----");
     /** The X.509 type code for a subject alternative name that is a URI. */
@@ -54,8 +57,8 @@ record Credentials(String identity, String authorities) {
         KeyManagerFactory keyManagers = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
         keyManagers.init(keys, password);
 
-        // Trust only CA certificates, because a combined file also contains the client's own certificate. If a combined
-        // file has no CA, or no file was given, fall back to the JVM's trust store.
+        // A single PEM file may contain both the CAs and the client's own certificate, so trust only CA certificates.
+        // If such a combined file has no CA, or no file was given, fall back to the JVM's trust store.
         KeyStore trusted = emptyStore();
         for (X509Certificate certificate : certificates(authorities)) {
             if (certificate.getBasicConstraints() >= 0) {
@@ -119,7 +122,7 @@ record Credentials(String identity, String authorities) {
 
     /**
      * Rejects server certificates whose SPIFFE role is not "node". The JDK's host name check is not enough, because a
-     * participant on a node's host has a certificate from the same CA.
+     * participant that runs on the same host as a node would also pass it: the same CA issues both certificates.
      */
     private record OnlyNodes(X509TrustManager trust) implements X509TrustManager {
         @Override

@@ -17,7 +17,7 @@ import java.util.concurrent.Future;
 final class FailureDetector {
     /** The number of milliseconds after which a request counts as slow. */
     private static final long SLOW_AFTER = 500;
-    /** The interval between probes of a URL, in milliseconds. */
+    /** The interval between probes of each configured node URL, in milliseconds. */
     private static final long INTERVAL = 100;
     /** The number of consecutive unanswered probes after which a URL counts as unresponsive. */
     private static final int SILENT_AFTER = 10;

@@ -16,18 +16,18 @@ import java.util.concurrent.Semaphore;
  * a service. Each call starts with a savepoint, so it can be rolled back without losing earlier calls. The {@link Hold}
  * numbers its calls from 0, and refers to each as a <em>step</em>.
  *
- * <p>Without a hold, each call would get a fresh connection from the pool. A call therefore must not inherit session
- * state, such as a tenant or role. The library restores that state between calls, and this class fails the run where
- * restoring is impossible.
+ * <p>Without a hold, each call would get a fresh connection from the pool. Handlers rely on that, so a call must not
+ * inherit an earlier call's session state, such as a tenant or role. The library restores the original state between
+ * calls. If it cannot, this class fails the run.
  *
  * <p>This class also guards against a lost update caused by <em>lost locks</em>. Suppose that one call reads a balance
  * with SELECT FOR UPDATE, and its handler then rolls back its local transaction. PostgreSQL releases the row lock, so
  * another transaction can change the balance. The caller still believes that the row is locked, and its next call would
- * overwrite that change. Unless the isolation level prevents lost updates, a write in a later call therefore fails the
- * run.
+ * overwrite that change. This class therefore fails the run if a later call writes, unless the isolation level itself
+ * prevents lost updates.
  *
- * <p>One instance moves with the connection from each call's {@link HeldBranch} to the next. All methods require that
- * branch's lock.
+ * <p>Each call has its own {@link HeldBranch}, which passes this object and the connection on to the next call. All
+ * methods require the current branch's lock.
  */
 final class CallSeparation implements CallBoundary {
     private static final String LOST_LOCKS = "this write could lose an update: an earlier call did a locking read, such"
@@ -85,8 +85,8 @@ final class CallSeparation implements CallBoundary {
     /** Fails the run if this call could inherit an earlier call's tenant or role. */
     @Override
     public void checkSession(Branch branch, Handle handle) {
-        // Code that ran before the request joined, such as a filter, has changed a setting on the application's own
-        // connection. A held branch uses a different connection, which lacks that setting.
+        // Before the request joined the transaction, code such as a servlet filter may have changed a setting on the
+        // application's connection. A held branch uses a different connection, which would lack that setting.
         if (handle.hasSettings()) {
             throw branch.run.refuse(
                     Holder.cannotHold("it uses a connection whose session was changed before the request joined the"
@@ -116,8 +116,8 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Rejects a write if an earlier call's rollback released its row locks. Also sets the call's savepoint if
-     * necessary, and fails the run if that is impossible.
+     * Rejects a write if an earlier call's rollback released its row locks. Before the call's first statement, this
+     * method also sets the call's savepoint. An error in setting it fails the run.
      */
     @Override
     public void beforeStatement(Branch branch, SqlText text) {
@@ -146,9 +146,10 @@ final class CallSeparation implements CallBoundary {
 
     /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // If the first statement is evidently a write, callHasWritten needs no probe. After lost locks, however,
-        // checkLostLocksAfterCall still needs one, because the statement may not actually change any rows. A probe
-        // monitors the next savepoint to be set, so create the probe first.
+        // Skip the probe if the first statement looks like a write, because callHasWritten then knows the answer. The
+        // exception is when an earlier call has lost its locks: checkLostLocksAfterCall must then ask the database
+        // whether this call really wrote. A probe monitors the next savepoint to be set, so it must be created before
+        // the savepoint.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }
@@ -162,8 +163,8 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Treats a failed statement as a write, because it may have taken locks. The library cannot check, since PostgreSQL
-     * may reject further queries after the error.
+     * Treats a failed statement as a write, because it may have taken locks. The library cannot ask the database
+     * whether it did, since PostgreSQL may reject further queries after the error.
      */
     @Override
     public void statementFailed() {
@@ -217,8 +218,8 @@ final class CallSeparation implements CallBoundary {
      *
      * <p>This rolls back to a savepoint, and never restarts the database transaction, so that the branch keeps its
      * snapshot. The caller may depend on that snapshot even if a discarded step established it. For example, the caller
-     * calls A, A reads from this service, and A responds with 404. The step may be discarded because A failed, but the
-     * caller can still act on the 404.
+     * calls service A, which reads from this service and responds with 404 because of what it read. This service's step
+     * may be discarded because the call to A failed, but the caller can still act on the 404.
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);

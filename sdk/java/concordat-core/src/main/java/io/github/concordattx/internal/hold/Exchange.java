@@ -29,9 +29,10 @@ import java.util.stream.Stream;
  * Resends a request until a replica of the service accepts it.
  *
  * <p>A hold is an open database transaction in one replica, the <em>holder</em>, but a load balancer may send the run's
- * next call to any replica. Each call therefore carries {@link Ticket}s, which name the holders. Any other replica
- * answers "elsewhere", which counts as a <em>miss</em> (H4). A replica with no free thread answers "busy" (H7). In both
- * cases the handler has not run, so resending is safe.
+ * next call to any replica. Each call therefore carries {@link Ticket}s, which identify the run's holders. A replica
+ * that is not the holder answers "elsewhere", which counts as a <em>miss</em>. A replica with no free thread answers
+ * "busy". In neither case has the handler run, so resending is safe. See rules H4 and H7 in
+ * docs/design/libraries/hold.md.
  */
 public final class Exchange<R> {
     /** The header that names the run. A load balancer can hash it to send all of a run's calls to one replica. */
@@ -41,8 +42,8 @@ public final class Exchange<R> {
     /** The number of misses after which each resend is delayed by up to 2 ms. */
     private static final int MISSES_BEFORE_PAUSES = 32;
     /**
-     * The number of "busy" answers, or of consecutive misses at one replica, after which each resend uses a new
-     * connection in order to reach a different replica.
+     * After this many "busy" answers, or this many consecutive misses at one replica, each resend opens a new
+     * connection in an attempt to reach a different replica.
      */
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
     /** The number of consecutive connection failures after which the whole service is considered down. */
@@ -50,7 +51,10 @@ public final class Exchange<R> {
     /** Limits the search through an exception's causes, which can form a cycle. */
     private static final int MAX_CAUSES = 10;
 
-    /** The response from the replica that accepted the request. {@code source} describes it in error messages. */
+    /**
+     * The response from the replica that accepted the request. {@code source} is a description of the response, for use
+     * in error messages.
+     */
     public record Answer<R>(Transport.Response<R> response, ResponseHeader header, String source) {
         /** Returns the failure if the response reports that the run has failed, and null otherwise. */
         public Failure failure(Sender sender) {
@@ -75,7 +79,7 @@ public final class Exchange<R> {
         }
     }
 
-    /** No replica has accepted the request. */
+    /** Signals that no replica accepted the request. */
     @SuppressWarnings("serial")
     public static final class NotAccepted extends Exception {
         public final transient Failure failure;
@@ -96,7 +100,7 @@ public final class Exchange<R> {
     private int misses;
     /** The latest "elsewhere" answer. It includes the id of the replica that sent it. */
     private String lastMiss = "";
-    /** The number of consecutive misses at that replica. */
+    /** The number of consecutive misses at the replica named in {@code lastMiss}. */
     private int missesInARow;
 
     private int busyAnswers;
@@ -214,9 +218,9 @@ public final class Exchange<R> {
     }
 
     /**
-     * Returns whether the library will consume a response itself. It does so if the request ends a hold, or if the
-     * response leads to a resend, a followed redirect or an exception. The transport must keep such a response away
-     * from the application's body decoder.
+     * Returns whether the library will consume a response itself. It consumes the response to a request that ends a
+     * hold, and any response that causes it to resend, follow a redirect or throw. The transport must keep such a
+     * response away from the application's body decoder.
      */
     private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
         ResponseHeader header = verify(sent, status, received);
@@ -231,7 +235,7 @@ public final class Exchange<R> {
         List<String> values = received.values(ResponseHeader.HEADER);
 
         // A service that refuses to join the transaction does not sign its response, because it may not have the key.
-        // Trust nothing in that header except the reason.
+        // Keep only the reason for the refusal, and ignore the rest of the unsigned header.
         if (status == 403 && values.size() == 1) {
             ResponseHeader unsigned = ResponseHeader.parse(values.get(0));
             if (unsigned.value().equals(ResponseHeader.REFUSED)) {
@@ -248,7 +252,8 @@ public final class Exchange<R> {
             return verified.get(0);
         }
 
-        // With multiple headers, no list of receipts can be trusted to be complete. A signed failure still counts.
+        // If the header occurs more than once, no list of receipts can be trusted to be complete. A correctly signed
+        // failure is still reported.
         return verified.stream()
                 .filter(ResponseHeader::isFailure)
                 .max(Comparator.comparingInt(header -> Failure.Kind.parse(header.value()).rank))
@@ -256,8 +261,8 @@ public final class Exchange<R> {
     }
 
     /**
-     * Returns whether the service was unable to take part. Status 500 is excluded, because many services use it for
-     * business errors.
+     * Returns whether the response shows that the service was unable to take part in the transaction. Status 500 is
+     * excluded, because many services use it for business errors.
      */
     private static boolean isOutage(int status, ResponseHeader header) {
         boolean isUnreachable = status == 502 || status == 503 || status == 504;

@@ -18,7 +18,7 @@ import java.sql.SQLException;
  * still open. When the second call arrives, {@link #handOver} gives it the connection.
  */
 public final class HeldBranch {
-    /** Creates a branch for the given pool, and registers it with the request that serves the call. */
+    /** Creates a branch for the given pool, and registers the branch with the request that serves the call. */
     public interface Opener {
         LocalBranch open(Pool pool, CallBoundary calls);
     }
@@ -52,16 +52,17 @@ public final class HeldBranch {
     /**
      * Ends a successful call and keeps its work.
      *
-     * @param watched whether the service will poll this branch for the outcome, in order to run callbacks
-     * @param early whether the handler is still running, for example because it flushed its response
+     * @param watched whether the service will poll for this branch's outcome, to decide whether to run its commit or
+     *     rollback callbacks
+     * @param early whether the handler is still running, as when it flushes its response before returning
      */
     public void keepCall(boolean watched, boolean early) {
         branch.lockedRun(() -> {
             local.endWork(watched, early);
             if (branch.isUsable()) {
-                // Suppose that an earlier call ran SELECT FOR UPDATE in a local transaction and then rolled it back,
-                // releasing the row locks. A write based on that read could overwrite a concurrent update, so fail the
-                // run if this call has written.
+                // An earlier call may have run SELECT FOR UPDATE and then released the row locks by rolling back its
+                // local transaction. If so, and this call has written, fail the run: a write based on that read could
+                // overwrite a concurrent update.
                 branch.ownRun(() -> calls.checkLostLocksAfterCall(branch));
             }
         });
@@ -88,8 +89,9 @@ public final class HeldBranch {
     }
 
     /**
-     * Rolls back all but the hold's first {@code steps} calls, because the caller may not have received the responses
-     * to the later ones. This happens before the next request starts work.
+     * Keeps the work of the hold's first {@code steps} calls, and rolls back the rest. The caller may not have received
+     * the responses to the later calls, so their work must not commit. This method runs before the next request starts
+     * work.
      */
     void rewind(int steps) {
         branch.lockedRun(() -> {
@@ -101,7 +103,10 @@ public final class HeldBranch {
         });
     }
 
-    /** Ends the call, and restores the session for the next. Returns false if there is nothing to keep open. */
+    /**
+     * Ends the call, and resets the database session for the next call. Returns false if there is no database
+     * transaction to keep open.
+     */
     boolean park() {
         return branch.locked(() -> {
             if (!branch.park()) {
@@ -109,7 +114,8 @@ public final class HeldBranch {
             }
 
             // Clean up as a pool would when a connection is returned. If the call changed settings, also remember that
-            // the connection must be discarded when the hold ends, so that they cannot leak to its next user.
+            // the connection must be discarded when the hold ends, so that the settings cannot leak to the connection's
+            // next user.
             calls.endCall(local.haveTouchedSettings());
             local.closeStatements();
             if (calls.hasStatement()) {

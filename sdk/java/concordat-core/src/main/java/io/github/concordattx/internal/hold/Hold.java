@@ -19,9 +19,9 @@ import java.util.concurrent.Future;
  * and answered with a <em>ticket</em>, a token that names that step. The next request presents the last ticket that the
  * caller received, and any later steps are rolled back (rule H3 in docs/design/libraries/hold.md).
  *
- * <p>For example, a caller creates an order and receives ticket 1. It then adds a line, but the response with ticket 2
- * is lost. The caller repeats the call with ticket 1, so the hold undoes the second step before the handler runs again,
- * and the line is added only once.
+ * <p>For example, a caller creates an order and receives ticket 1. It then adds an item to the order, but the response
+ * with ticket 2 is lost. The caller repeats the call with ticket 1, so the hold undoes the second step before the
+ * handler runs again, and the item is added only once.
  *
  * <p>A hold serves one call at a time, from {@link #begin} or {@link #resume} until {@link #keep}. It ends when the
  * caller asks for the work to be prepared, or when it is <em>dropped</em>, that is, rolled back.
@@ -65,7 +65,10 @@ public final class Hold {
         deadline = Timers.now() + terms.timeout();
     }
 
-    /** Returns the milliseconds until the hold expires, and never less than 1. The first call sets the deadline. */
+    /**
+     * Returns the time until the hold expires, in milliseconds (at least 1). The deadline is fixed when the hold is
+     * created.
+     */
     public long timeLeft() {
         return Math.max(1, deadline - Timers.now());
     }
@@ -88,8 +91,8 @@ public final class Hold {
     }
 
     /**
-     * Hands the branches to a later call, after rolling them back to the step that its ticket names. Throws if the hold
-     * is lost or the run has failed.
+     * Rolls the branches back to the step that the ticket names, and then hands them to the given call. Throws if the
+     * hold is lost or the run has failed.
      */
     public void resume(HeldCall call, Ticket ticket) {
         List<HeldBranch> held;
@@ -189,8 +192,8 @@ public final class Hold {
     }
 
     /**
-     * Transfers all steps to the request that will prepare them. From now on, dropping the hold does not undo them,
-     * because only the cluster's decision may end a prepared branch.
+     * Transfers all steps to the request that will prepare them. After the transfer, dropping the hold no longer undoes
+     * the steps, because only the cluster's decision may end a prepared branch.
      */
     public synchronized void passToPrepare(HeldCall call) {
         if (ended) {
@@ -216,10 +219,12 @@ public final class Hold {
      * Rolls back the hold at its caller's request, and returns the response header.
      *
      * <p>The run may continue, and may base a write on something that this hold read. The isolation level no longer
-     * protects that write from a lost update, because the reading transaction has ended. The header therefore lists
-     * every database that was read at a level that normally prevents lost updates, whether by this hold or by the holds
-     * that it began in other services. A later write to a listed database fails the run. If the list may be incomplete,
-     * the header reports a lost hold instead.
+     * protects that write from a lost update, because the reading transaction has ended. The header therefore lists the
+     * databases that were read at an isolation level that normally prevents lost updates, and a later write to any of
+     * them fails the run.
+     *
+     * <p>The list covers both this hold and the holds that it began in other services. If the list may be incomplete,
+     * the header reports the hold as lost, which fails the run.
      */
     public ResponseHeader dropAndReportReads() {
         // If a call is still running, it is aborted without reporting its reads, so the list would be incomplete.
@@ -280,8 +285,8 @@ public final class Hold {
     }
 
     /**
-     * Undoes what discarded steps did outside this service's databases. It drops the holds that they began in other
-     * services, and tells their callbacks about the rollback.
+     * Undoes the effects of discarded steps outside this service's databases. This method drops the holds that the
+     * steps began in other services, and reports the rollback to the steps' callbacks.
      */
     private static void undoSideEffects(List<Step> discarded) {
         if (discarded.isEmpty()) {

@@ -17,14 +17,15 @@ import java.util.concurrent.Semaphore;
 import javax.sql.DataSource;
 
 /**
- * Tracks one service's holds in this process, and limits the threads and connections that they occupy (H7).
+ * Tracks one service's holds in this process, and limits the threads and connections that they occupy. See rule H7 in
+ * docs/design/libraries/hold.md.
  *
  * <p>A hold keeps a run's database transaction open between calls, along with its connection and row locks. Without
  * limits, holds could exhaust the connection pool, or requests waiting for those row locks could occupy every server
  * thread. When no thread is free, the service answers "busy" and the sender tries again.
  */
 public final class Holder {
-    /** The default number of held connections for a pool whose size is unlimited or unknown. */
+    /** The default limit on held connections for a pool whose size is unlimited or unknown. */
     private static final int LIMIT_OF_UNBOUNDED_POOL = 8;
 
     /** Distinguishes this holder from other replicas of the service, and from other services with the same name. */
@@ -41,7 +42,7 @@ public final class Holder {
     private final Map<DataSource, Semaphore> permitsByPool = Collections.synchronizedMap(new WeakHashMap<>());
     /** The number of transactional requests in progress that do not use a hold. Each occupies a thread. */
     private int requestsWithoutHold;
-    /** Whether a graceful shutdown has begun, so that no new hold may be opened. */
+    /** Whether a graceful shutdown has begun. If so, no new hold may be opened. */
     private boolean stopping;
 
     /** Creates a holder. If {@code maxHolds} is null, each pool's limit is derived from its size. */
@@ -56,7 +57,7 @@ public final class Holder {
         return maxHolds != null && maxHolds == 0;
     }
 
-    /** Returns why this service's configuration does not allow holds, and how to fix it. */
+    /** Returns the reason and the remedy if this service's configuration makes holds impossible. */
     public Optional<String> obstacle() {
         if (name == null) {
             return Optional.of("it has no name. Set spring.application.name, or without Spring, Service.Builder.name");

@@ -17,7 +17,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 
 /**
- * The calling side of a hold: the current request has called another service, which began the hold.
+ * A hold that another service opened in response to a call from the current request.
  *
  * <p>The service keeps its branch open, and has returned a {@link Ticket} that identifies the hold. This request must
  * eventually send the ticket back, asking the service either to prepare the work or to <em>drop</em> it, that is, roll
@@ -59,7 +59,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         if (failure != null) {
             sender.run.fail(failure);
         } else if (receipts.isPresent() && status < 400) {
-            // A service confirms that it has prepared by replacing its ticket with "done".
+            // A service confirms that it has prepared by returning "done" in place of its ticket.
             sender.run.receipts.addAll(receipts.get());
             sender.tickets.update(answer.header().tickets());
             sender.requireDone(ticket.service());
@@ -117,7 +117,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         try {
             Exchange.Answer<?> answer = send(sender, List.of(ticket), SignedHeader.End.DROP, timeout);
 
-            // Record the reads unless the run has already failed. A failed run cannot write anymore, and an error about
+            // Record the reads unless the run has already failed. A failed run can no longer write, and an error about
             // a possible lost update could mask the real failure.
             if (sender.run.failure() == null) {
                 sender.run.receipts.addProtectedReads(answer.header().reads());

@@ -50,8 +50,8 @@ public final class Tickets {
 
     /**
      * Starts with the tickets that arrived with a service's request. The service's own ticket is replaced with "busy"
-     * to prevent a deadlock. If Orders calls Stock and Stock calls back into Orders, the inner request must not wait
-     * for the hold, because the outer request has locked it and is waiting for Stock.
+     * to prevent a deadlock. Suppose that Orders calls Stock, and Stock calls back into Orders. The outer request has
+     * locked the hold in Orders and is waiting for Stock, so "busy" tells the inner request not to wait for that hold.
      */
     public Tickets(List<Ticket> received, String service) {
         holding = Holding.ON;
@@ -73,7 +73,10 @@ public final class Tickets {
         return followsHeldCalls;
     }
 
-    /** Runs calls one at a time if the run uses holds, because each call needs the previous call's tickets (H2). */
+    /**
+     * Runs calls one at a time if the run uses holds, because each call needs the previous call's tickets. See rule H2
+     * in docs/design/libraries/hold.md.
+     */
     public <T> T inTurn(RunState run, Work<T, IOException> call) throws IOException {
         if (!areUsed()) {
             return call.call();

@@ -35,7 +35,7 @@ public final class Handle {
     private Boolean autoCommit;
     private Boolean readOnly;
 
-    /** The pooled connection for work outside a run, or null if none was acquired or it is lent to a branch. */
+    /** The pooled connection for work outside a run, or null if it has not been acquired or is on loan to a branch. */
     private volatile Connection own;
     /**
      * Whether the flags above must be applied to {@code own} before its next use. Inside a run, the application's
@@ -150,7 +150,7 @@ public final class Handle {
                     + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes one");
         }
         // The application's settings or open transaction are on the physical connection that the branch used. Unless
-        // the handle got that connection back, its next statement would silently run in the wrong schema or role.
+        // the handle got that connection back, its next statement would silently run with the wrong schema or role.
         if ((hasSettings || inOwnTransaction) && own != session.connection) {
             throw new SQLException(
                     "the settings of this connection stay with transaction " + id + ". Use another connection",
@@ -161,7 +161,7 @@ public final class Handle {
         ownLacksFlags = true;
     }
 
-    /** Closes the handle with its statements, connection and session. Pass null for the session outside a run. */
+    /** Closes the handle and its statements, connection and session. Outside a run, {@code session} is null. */
     public void close(Session session) throws SQLException {
         closed = true;
 

@@ -21,8 +21,8 @@ import java.util.function.Supplier;
 /**
  * Shares one {@link Branch} among all the connections that a request opens on a pool. Each of these JDBC connections is
  * represented by a {@link Handle}, and uses the branch through its own {@link Session}. {@link Overlap} schedules the
- * sessions' local transactions, and {@link Settings} keeps one session's settings from affecting another. This state is
- * guarded by the branch's lock.
+ * sessions' local transactions, and {@link Settings} keeps one session's settings from affecting another. All of this
+ * shared state is guarded by the branch's lock.
  *
  * <p>The branch normally takes its physical connection from the pool. If the application already opened one before the
  * run, as with JPA's open-in-view pattern, the branch borrows that connection instead. The session that supplied it is
@@ -34,7 +34,7 @@ public final class LocalBranch {
      * run on error.
      */
     public final Branch branch;
-    /** Isolates successive calls from each other if a service holds this branch open across them. */
+    /** Isolates successive calls from each other when the branch is part of a hold. */
     final CallBoundary calls;
 
     final Overlap overlap;
@@ -43,7 +43,7 @@ public final class LocalBranch {
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
     private final RunState run;
-    /** Tells the request that a local transaction or savepoint begins; see {@link #beginScope}. */
+    /** Tells the request that a local transaction or savepoint is beginning; see {@link #beginScope}. */
     private final Supplier<Scope> scopes;
     /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
     private Session lender;
@@ -159,8 +159,8 @@ public final class LocalBranch {
     /**
      * Ends the request's local transactions before the branch is prepared or held.
      *
-     * @param watched whether the service will poll this branch for the outcome, in order to run callbacks. Such a
-     *     branch must be prepared, so it is begun here if it has not executed any statement
+     * @param watched whether the service will poll this branch for the outcome, in order to run callbacks. Only a
+     *     prepared branch can be polled, so this method begins the branch if no statement has done so yet
      * @param early whether the handler is still running, for example because it flushed its response
      */
     public void endWork(boolean watched, boolean early) {
@@ -198,17 +198,18 @@ public final class LocalBranch {
     }
 
     /**
-     * Decides what happens to the physical connection when the branch has ended: an open JDBC connection keeps it, it
-     * returns to the pool, or it is discarded. In all methods, {@code finished} is false if the branch was rolled back.
+     * Decides what happens to the physical connection when the branch has ended. It is handed to a JDBC connection that
+     * the application still has open, returned to the pool, or discarded. In all methods, {@code finished} is false if
+     * the branch was rolled back.
      */
     private final class ConnectionReuse implements Branch.Users {
         /**
          * Returns the session that keeps the physical connection, or null. The lender always has priority.
          *
-         * <p>Without a lender, a session in the caller keeps the connection if it is the only one that changed
-         * settings. For example, a session selects a tenant and stays open after the run, as with open-in-view. It
-         * needs the same physical connection, both to run further statements as that tenant and to reset the tenant
-         * afterwards.
+         * <p>If there is no lender and exactly one session changed settings, that session keeps the connection. For
+         * example, a session selects a tenant and stays open after the run, as with open-in-view. It needs the same
+         * physical connection, both to run further statements as that tenant and to reset the tenant afterwards. This
+         * rule does not apply in a service, or after the branch was rolled back.
          */
         private Session nextOwner(boolean finished) {
             boolean mayOutliveRun = finished && run.role != RunState.Role.SERVICE;
@@ -221,8 +222,8 @@ public final class LocalBranch {
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
             // In a hold, any change to a setting makes the connection unsafe to reuse. The library restores the
-            // original values between calls, but that lasts only until the branch is prepared. Even if the application
-            // reset the setting itself, it may have done so in a call that was rolled back.
+            // original values between calls, but the restored values last only until the branch is prepared. Even if
+            // the application reset the setting itself, it may have done so in a call that was rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(nextOwner(true));

@@ -18,15 +18,17 @@ import java.util.concurrent.locks.Condition;
 /**
  * Decides which local transaction may use a branch. A request's local transactions run as savepoints on the branch's
  * single connection. They cannot block each other with locks, and rolling back one would also undo any later work of
- * the others. Therefore only one at a time, the <em>current</em> transaction, has savepoints.
+ * the others. For this reason, only one of them has savepoints at any time. It is called the <em>current</em>
+ * transaction.
  *
  * <p>For example, a request has two connections, with the open transactions A and B:
  *
  * <ol>
  *   <li>A reads, and becomes current.
  *   <li>B updates a row. A has nothing to undo, so its savepoints are released, and B becomes current.
- *   <li>A reads again. B needs its savepoint, so A waits for B to end. If both are on one thread, or the wait times
- *       out, A reads <em>beside</em> B: inside B's savepoint, where it sees the update. A write by A would fail.
+ *   <li>A reads again. B must keep its savepoint in case it rolls back, so A waits for B to end. If both are on one
+ *       thread, or the wait times out, A's query runs inside B's savepoint, where it sees B's update. This is called
+ *       reading <em>beside</em> B. A write by A would fail at this point.
  *   <li>B commits, and A can become current again. If B rolls back instead, any read beside it was a dirty read, and
  *       the run cannot commit.
  * </ol>
@@ -39,7 +41,8 @@ final class Overlap {
     /** The name of the temporary savepoint around a read that runs beside a writer. */
     private static final String BESIDE = "concordat_beside";
     /**
-     * The number of subtransactions that PostgreSQL caches per transaction. Exceeding it slows down other sessions.
+     * The number of subtransactions that PostgreSQL caches per transaction. Exceeding this number slows down other
+     * sessions.
      */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
@@ -63,8 +66,8 @@ final class Overlap {
     /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
     /**
-     * The transaction whose uncommitted writes have already kept a statement waiting for the full timeout, or null.
-     * Later reads run beside this writer immediately, instead of each waiting again.
+     * A writer that was still open when another transaction's wait for it timed out, or null. Later reads run beside
+     * this writer immediately, instead of each waiting for the full timeout.
      */
     private SavepointTransaction overdueWriter;
     /** The local transaction that a test already had open when the run began, or null. Used only in test mode. */
@@ -107,8 +110,8 @@ final class Overlap {
     }
 
     /**
-     * Registers the transaction that a test opened before the run. The test never commits it, so the work that it does
-     * during the run is treated as committed when the transaction function returns.
+     * Registers the transaction that a test opened before the run. The test never commits that transaction, so the
+     * library commits it into the branch when the transaction function returns.
      */
     void setTestTransaction(SavepointTransaction transaction) {
         testTransaction = transaction;
@@ -184,8 +187,8 @@ final class Overlap {
     }
 
     /**
-     * Runs a statement that has passed all checks, or fetches its rows. A statement that fails is recorded as a
-     * possible write, because it may already have taken locks.
+     * Calls the driver to execute a statement or fetch its rows. A statement that fails is recorded as a possible
+     * write, because it may already have taken locks.
      */
     <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         try {
@@ -269,8 +272,9 @@ final class Overlap {
     }
 
     /**
-     * Runs a read inside a writer's savepoint. Even a SELECT can write, for example through a stored function, and such
-     * a write would be lost if the writer rolled back. The database must therefore confirm that nothing was written.
+     * Runs a read inside a writer's savepoint. Even a SELECT can write, for example through a stored function. Such a
+     * write would be lost, because the read is rolled back as soon as it finishes. The database must therefore confirm
+     * that nothing was written.
      */
     private <T> T readBeside(
             Session session,
@@ -328,8 +332,8 @@ final class Overlap {
     }
 
     /**
-     * Tracks the savepoints that the application sets in SQL, because they are released when another transaction
-     * becomes current, and must be recreated when this one resumes.
+     * Tracks the savepoints that the application sets in SQL. They are released when another transaction becomes
+     * current, so the library must be able to recreate them when their own transaction resumes.
      */
     private void trackSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         if (command.verb().equals("savepoint")) {
@@ -376,7 +380,7 @@ final class Overlap {
     }
 
     /**
-     * Notes that a committing writer may have changed what the other open transactions read. If one of them later
+     * Records that a committing writer may have changed what the other open transactions read. If one of them later
      * commits a write, it could overwrite that change.
      */
     private void markReadersStale(SavepointTransaction writer) {

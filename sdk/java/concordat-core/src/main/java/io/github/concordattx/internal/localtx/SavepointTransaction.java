@@ -17,10 +17,10 @@ import java.util.List;
  * savepoints in the database. The others are <em>suspended</em>, and recreate their savepoints when they resume. {@link
  * Overlap} decides which transaction is current.
  *
- * <p>For example, transaction A reads, and then B, on another of the request's JDBC connections, updates a row. If A
- * kept its savepoint, A's rollback would undo B's update. A has nothing to undo yet, so it is suspended before B's
- * update runs. Once B has written, B needs its savepoint and cannot be suspended. If A then reads again, its query runs
- * <em>beside</em> B: B stays current, and the query gets a temporary savepoint.
+ * <p>For example, suppose that a request runs transactions A and B on two JDBC connections. A reads, and then B updates
+ * a row. If A kept its savepoint, A's rollback would undo B's update. A has nothing to undo yet, so it is suspended
+ * before B's update runs. Once B has written, B needs its savepoint and cannot be suspended. If A then reads again, its
+ * query runs <em>beside</em> B: B stays current, and the query gets a temporary savepoint.
  */
 final class SavepointTransaction {
     public enum Kind {
@@ -82,7 +82,7 @@ final class SavepointTransaction {
     private final SharedReads sharedReads;
     /** The name of the savepoint that marks the start of this transaction. */
     private String start;
-    /** Whether this is an auto-commit read that may share a savepoint; see {@link SharedReads}. */
+    /** Whether this is an auto-commit read that may share a savepoint with other reads; see {@link SharedReads}. */
     private boolean isPlainRead;
     /** Whether this read reuses an earlier read's savepoint. */
     private boolean sharesSavepoint;
@@ -128,7 +128,10 @@ final class SavepointTransaction {
         start = "concordat_" + local.nextSavepoint();
     }
 
-    /** An auto-commit statement needs a savepoint only in PostgreSQL, where an error aborts the whole transaction. */
+    /**
+     * Returns whether to set a savepoint. An auto-commit statement needs one only in PostgreSQL, where an error aborts
+     * the whole transaction.
+     */
     private boolean needsSavepoint() {
         return kind != Kind.STATEMENT || branch.dialect().abortsAtFailure();
     }
@@ -199,9 +202,9 @@ final class SavepointTransaction {
     }
 
     /**
-     * Returns whether a statement of this transaction can run while another transaction is current and has written. The
-     * statement then runs in a temporary savepoint that is rolled back immediately. It must therefore have no lasting
-     * effect, except for a SET LOCAL that the library can reapply.
+     * Returns whether the statement can run while another transaction has uncommitted writes. The statement then runs
+     * in a temporary savepoint that is rolled back immediately. It must therefore have no lasting effect, except for a
+     * SET LOCAL that the library can reapply.
      */
     boolean canRunBeside(SqlText text) {
         boolean canKeepSettings = text.localSettings().isEmpty()
@@ -223,7 +226,10 @@ final class SavepointTransaction {
         return written;
     }
 
-    /** Checks for writes after the fact, because MariaDB and MySQL cannot make part of a transaction read-only. */
+    /**
+     * Returns whether the transaction wrote despite being read-only. This check is needed because MariaDB and MySQL
+     * cannot make part of a transaction read-only.
+     */
     boolean violatesReadOnly() {
         return readOnly && !writesAreForbidden && branch.own(writeProbe);
     }
@@ -308,8 +314,8 @@ final class SavepointTransaction {
             branch.dialect().releaseSavepoint(start);
         }
 
-        // The rollback has also undone the earlier reads in this savepoint. Fail the run if one of them had a hidden
-        // write, for example through a view, because that write is now lost.
+        // If earlier reads shared this savepoint, the rollback has undone them too. Fail the run if one of them wrote
+        // as a side effect, for example through a view, because that write is now lost.
         if (sharesSavepoint) {
             sharedReads.checkRollback();
         }

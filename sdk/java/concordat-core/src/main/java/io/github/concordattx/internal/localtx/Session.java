@@ -68,7 +68,7 @@ public final class Session {
     private final Map<Namespace, Switch> switches = new HashMap<>();
     /** The open local transaction, or null in auto-commit mode. */
     private volatile SavepointTransaction transaction;
-    /** The default level that getTransactionIsolation reported to the application, or null if it was never called. */
+    /** The default isolation level as reported by getTransactionIsolation, or null if it has not been reported. */
     private Isolation reportedIsolation;
 
     Session(LocalBranch local, Handle handle) {
@@ -146,7 +146,7 @@ public final class Session {
 
             SavepointTransaction open = openTransaction();
 
-            // Capture the read-only mode at the first statement (when the thread is still unset), because the
+            // Capture the read-only mode at the first statement (while open.thread is still null), because the
             // application may call setReadOnly until then.
             if (open.thread == null) {
                 open.readOnly = handle.readOnly();
@@ -251,8 +251,8 @@ public final class Session {
     }
 
     /**
-     * Rolls back to mimic PostgreSQL, which silently turns the commit of an aborted transaction into a rollback. If
-     * that discards writes, the rest of the run must not commit without them.
+     * Turns the commit of an aborted transaction into a silent rollback, as PostgreSQL does. If the rollback discards
+     * writes, the rest of the run must not commit without them.
      */
     private void rollbackInsteadOfCommit() {
         if (transaction.keptWrites > 0) {
@@ -274,7 +274,7 @@ public final class Session {
      * Rolls back the open local transaction, if any.
      *
      * @param includesCalls whether the application also means to undo the service calls, payloads and callbacks of that
-     *     transaction. A savepoint cannot undo them, so the request is told about the rollback
+     *     transaction. Rolling back to a savepoint cannot undo them, so the request is told about the rollback
      */
     private void rollback(boolean includesCalls) {
         SavepointTransaction open = transaction;
@@ -289,8 +289,9 @@ public final class Session {
 
     void close() throws SQLException {
         branch.lockedRun(() -> {
-            // If the pool disables auto-commit, every close is an implicit rollback. Assume that the application also
-            // wants to undo its service calls only if the transaction was begun explicitly or has written data.
+            // If the pool disables auto-commit, every close causes a rollback, whether or not the application intends
+            // one. Treat the rollback as deliberate only if the transaction was begun explicitly or has written data.
+            // Only a deliberate rollback is meant to undo the transaction's service calls too.
             boolean isDeliberate = transaction != null
                     && (transaction.kind == Kind.EXPLICIT
                             || (overlap.isCurrent(transaction) && transaction.hasWritten()));
@@ -365,7 +366,7 @@ public final class Session {
     }
 
     /**
-     * Returns the schema. The PostgreSQL driver finds it with a query. Once the branch has begun, that query is
+     * Returns the schema. The PostgreSQL driver sends a query to obtain it. Once the branch has begun, that query is
      * executed like an application statement, so that it sees the settings of this session's local transaction.
      */
     public String getSchema() throws SQLException {
@@ -389,8 +390,9 @@ public final class Session {
      */
     private void switchTo(Namespace namespace, String name) throws SQLException {
         if (run.failure() != null || run.hasEnded()) {
-            // The application is cleaning up, and throwing could prevent it from closing the connection. Skip the
-            // switch, but record that the connection's settings can no longer be trusted.
+            // The run is over, so assume that the application is cleaning up. An exception could prevent it from
+            // closing the connection. Skip the switch, but record that the connection's settings can no longer be
+            // trusted.
             branch.lockedRun(local.settings::touch);
             handle.hasSettings = true;
             return;

@@ -14,7 +14,7 @@ import java.util.stream.Stream;
  * separate, so a schema or role set on one must not affect another.
  *
  * <p>For example, if session A changes search_path, this class records the previous value as the one that session B
- * expects. B's next statement is allowed only if that value has been restored, and otherwise fails the run.
+ * expects. If B executes a statement before that value has been restored, the run fails.
  */
 final class Settings {
     /**
@@ -53,12 +53,15 @@ final class Settings {
 
     void close(Session session) {
         View view = open.remove(session);
-        // Applications normally undo their changes before closing a connection. The changes may still be in effect,
-        // however, because the library executes no more application statements once the run has failed.
+        // Applications normally undo their changes before closing a connection. If the run has failed, however, the
+        // library does not execute the statements that would undo them, so the changes may still be in effect.
         touched |= view != null && !view.changed.isEmpty();
     }
 
-    /** Checks that a statement will see the settings that its session expects, and records any that it will change. */
+    /**
+     * Checks that a statement will see the settings that its session expects, and saves the current value of each
+     * setting that the statement will change.
+     */
     void beforeStatement(Session session, SqlText text) {
         // Skip the check if the statement only changes settings. It may be about to replace another session's value,
         // such as a tenant id, with the value that this session needs.
@@ -113,8 +116,9 @@ final class Settings {
     }
 
     /**
-     * Marks the connection as unsafe to reuse. Called when the library ignores setSchema or setCatalog because the run
-     * has failed or ended, since the application may have been trying to restore the original value.
+     * Marks the connection as unsafe to reuse. Once the run has failed or ended, the library ignores setSchema and
+     * setCatalog, and calls this method instead. The ignored call may have been meant to restore the original value, so
+     * the connection could be left with the wrong schema or catalog.
      */
     void touch() {
         touched = true;

@@ -19,8 +19,8 @@ import java.util.Set;
 import java.util.regex.Pattern;
 
 /**
- * Scans SQL to find what it may do, such as write, take locks or change settings. The expected results are specified by
- * {@code sdk/testdata/statements.json}.
+ * Scans SQL to determine what it may do, such as write, take locks or change settings. The expected results are
+ * specified by {@code sdk/testdata/statements.json}.
  *
  * <p>The library uses the result to reject statements that cannot work in a branch, such as COMMIT, and to decide which
  * savepoints and settings a statement needs. The scanner is not a full parser, and cannot see inside stored functions
@@ -80,9 +80,9 @@ public final class SqlTextScanner {
             localSettings.add(SqlText.UNKNOWN);
         }
 
-        // An advisory lock must last until the global commit, so the library takes it a second time before the
-        // application releases it. That is impossible if one string both takes and releases the lock, so such SQL is
-        // marked as SESSION_LOCK, which the library rejects.
+        // An advisory lock must last until the global commit. The library therefore acquires it a second time before
+        // the application releases it, so that the lock remains held. The library cannot do this if one string both
+        // locks and unlocks. Mark such SQL as SESSION_LOCK, so that it is rejected.
         addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
         return new SqlText(traits, forms, localSettings, sessionSettings, savepoints);
     }
@@ -165,8 +165,8 @@ public final class SqlTextScanner {
     }
 
     /**
-     * Classifies a keyword that controls transactions only in some statements. For example, PREPARE TRANSACTION ends
-     * the transaction, while any other PREPARE is treated as a possible write.
+     * Marks the statement as transaction control if {@code control} is true, and otherwise as a possible write. Some
+     * keywords can begin either kind: PREPARE TRANSACTION ends the transaction, but any other PREPARE does not.
      */
     private void controlIf(boolean control) {
         traits.add(control ? Trait.CONTROL : Trait.WRITE);

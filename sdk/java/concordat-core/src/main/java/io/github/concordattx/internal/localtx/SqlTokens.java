@@ -8,7 +8,8 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
 /**
- * Tokenizes SQL by the database's lexical rules, so that text in literals and comments is not mistaken for keywords.
+ * Tokenizes SQL according to the database's lexical rules, so that text in literals and comments is not mistaken for
+ * keywords.
  */
 final class SqlTokens {
     /** The delimiter of a PostgreSQL dollar-quoted string, such as {@code $$} or {@code $body$}. */

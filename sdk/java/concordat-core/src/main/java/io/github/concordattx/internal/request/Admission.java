@@ -154,9 +154,9 @@ public final class Admission {
         }
 
         // The sender wants the hold rolled back, but may continue its run and write values based on what the hold read.
-        // The database can no longer protect such a write against a lost update, so the response lists the databases
-        // that the run must no longer write to. If the hold has already ended, that list is gone, and the run must
-        // fail.
+        // Once the reading transaction has ended, the database cannot prevent such a write from causing a lost update.
+        // The response therefore lists the affected databases, and the run must not write to them. If the hold has
+        // already ended, its reads are no longer known, so the run must fail.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
@@ -165,9 +165,10 @@ public final class Admission {
     /**
      * Refuses a serializable run unless the route declares SERIALIZABLE isolation.
      *
-     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. Requests outside a
-     * distributed transaction would stay at the lower level, and PostgreSQL checks serializability only among
-     * serializable transactions, so the handler could miss their writes.
+     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. The handler would
+     * read from a snapshot, while requests outside a distributed transaction would stay at the lower level. PostgreSQL
+     * checks serializability only among serializable transactions, so the handler could miss those requests' writes
+     * without getting an error.
      */
     private static void checkSerializable(Route route, String method, String path) throws Answered {
         if (route.independent()) {
@@ -183,8 +184,9 @@ public final class Admission {
     }
 
     /**
-     * Detects an adapter that is installed twice. The outer adapter hides the transaction header, so the inner one
-     * would run the handler as outside work, and the handler's writes would commit on their own.
+     * Rejects the request if a server adapter, such as ConcordatFilter, is installed twice. The outer adapter hides the
+     * transaction header, so the inner one would run the handler as outside work, and the handler's writes would commit
+     * on their own.
      */
     private static void checkNotNested() throws Answered {
         Request outer = openRequest(RunState.Role.SERVICE);
@@ -257,7 +259,7 @@ public final class Admission {
             return Holding.TURNED_OFF;
         }
 
-        // A "busy" ticket means that this service is further up the call chain: A called B, and B is now calling A.
+        // A "busy" ticket means that the calls have formed a cycle: this service, A, called B, and B is now calling A.
         // Waiting for A's hold would deadlock, because A's first request is still using it.
         return header.tickets().contains(new Ticket(holder.name, Ticket.BUSY)) ? Holding.CALL_BACK : Holding.ON;
     }
@@ -295,14 +297,14 @@ public final class Admission {
             hold.resume(incoming.request.heldCall, ownTicket(arrival.header));
             return incoming;
         } catch (ConcordatException e) {
-            // resume has recorded the failure in the run. Finish the request to build the response that reports it.
-            // Status 0 means that no handler has responded.
+            // Hold.resume has recorded the failure in the run. Finish the request to build the response that reports
+            // it. Status 0 means that no handler has responded.
             throw new Answered(incoming.finish(0));
         }
     }
 
     /**
-     * Returns the hold that the request's ticket names, or an empty result if the hold has ended. If another replica
+     * Returns the hold named by the request's ticket, or an empty result if the hold has ended. If another replica
      * issued the ticket, this method throws {@link Answered} with the response "elsewhere", which makes the sender
      * resend the request.
      */

@@ -78,7 +78,7 @@ public final class Branches {
         return localBranches().stream().map(local -> local.branch).toList();
     }
 
-    /** Returns the branches that began a database transaction, as opposed to only acquiring a connection. */
+    /** Returns the branches that have begun a database transaction. Merely acquiring a connection does not count. */
     List<LocalBranch> begun() {
         return localBranches().stream()
                 .filter(local -> local.branch.state() != Branch.State.NOT_BEGUN)
@@ -121,8 +121,8 @@ public final class Branches {
     OnePhase.Outcome commitOnePhase() {
         LocalBranch toCommit = begun().get(0);
 
-        // The other branches have nothing to prepare, so this only ends them. Do that first, because ending a branch
-        // can fail the run, and a commit cannot be undone.
+        // The other branches have nothing to prepare, so endWorkAndPrepare only ends them. End them before the commit,
+        // because ending a branch can fail the run, and a commit cannot be undone.
         for (LocalBranch local : localBranches()) {
             if (!local.equals(toCommit)) {
                 local.endWorkAndPrepare(/* watched= */ false, /* early= */ false);
@@ -134,7 +134,7 @@ public final class Branches {
     /**
      * Commits or rolls back the branches in parallel, even if this thread has been interrupted.
      *
-     * @return false if any prepared branch could not be settled, and is left to its database's agent
+     * @return false if any prepared branch could not be settled. The database's agent settles such a branch later
      */
     public boolean settle(boolean commit) {
         List<Boolean> settled = mapInParallel(local -> Timers.uninterrupted(() -> local.branch.settle(commit)));

@@ -35,8 +35,8 @@ public final class Call {
 
     private final Request request;
     /**
-     * This call's entry in the request's history. It records whether a local transaction around the call rolled back,
-     * which matters because a local rollback cannot undo the service's writes.
+     * This call's entry in the request's history. It records whether the call was made inside a local transaction that
+     * later rolled back. This matters because a local rollback cannot undo the service's writes.
      */
     private final Effects.Effect effect;
 
@@ -74,8 +74,9 @@ public final class Call {
     }
 
     /**
-     * Returns a signed header for adapters that cannot guarantee that the HTTP request goes through {@link #send}. If
-     * the request bypasses that method, the header still keeps the service from committing outside the transaction.
+     * Returns a signed transaction header that an adapter can add to the HTTP request in advance. Some adapters cannot
+     * guarantee that the request will go through {@link #send}. If it does not, this header still keeps the service
+     * from committing outside the transaction.
      */
     public String fallbackHeader(String method) {
         return request.sender.sign(method, null, null).value();
@@ -161,8 +162,8 @@ public final class Call {
             logged.end();
         }
 
-        // A service lists its own ticket first. If that service is new to the run, this call began its hold, and this
-        // request must end it.
+        // A service lists its own ticket first. If the run had no ticket for that service, this call has opened a hold
+        // there, and this request is responsible for ending the hold.
         List<Ticket> returned = answer.header().tickets();
         if (request.sender.tickets.areUsed()
                 && !returned.isEmpty()
@@ -184,8 +185,9 @@ public final class Call {
         ResponseHeader header = answer.header();
         int status = answer.response().status();
 
-        // Even a failed call reports the databases that it read in branches that have since ended. Record them, because
-        // a write based on those reads would run in a new branch, and could overwrite a concurrent update.
+        // The header lists the databases that the service read in branches that have already ended. A write based on
+        // those reads would run in a new branch, and could overwrite a concurrent update. Record the databases, even if
+        // the call failed, so that such a write can be detected.
         request.run.receipts.addProtectedReads(header.reads());
 
         // Any reported failure prevents the commit. After a conflict, the application still receives the response.
@@ -198,8 +200,9 @@ public final class Call {
             return;
         }
 
-        // Held work commits only if its ticket is later exchanged for receipts. That cannot happen if this request does
-        // not use holds, or if the ticket does not identify a call in an open hold, so reject the response.
+        // Held work commits only if its ticket is later exchanged for receipts. Reject the response if that is
+        // impossible, either because this request does not use holds or because the ticket does not identify a call in
+        // an open hold.
         boolean ticketsAreUsable =
                 header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
         if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {
@@ -224,8 +227,9 @@ public final class Call {
     }
 
     /**
-     * Improves the advice in a SecondCall error, which occurs when a run opens two branches in one database. This
-     * request's other calls often reveal the cause, but the service that reported the error cannot see them.
+     * Improves the advice in a SecondCall error, which occurs when a run opens two branches in one database. The
+     * service that reported the error sees only one call. This request knows all the calls that it made, so it can
+     * often identify the cause.
      */
     private Failure withBestAdvice(Failure failure, CallLog.Entry logged, String source) {
         if (failure.kind() != Failure.Kind.SECOND_CALL) {
@@ -256,8 +260,8 @@ public final class Call {
      * <p>The application assumes that a failed call had no effect, so none of its writes may commit. For example, if a
      * POST writes and redirects, and the redirected request fails, the POST's receipts are discarded.
      *
-     * <p>A failed call that only read keeps its hold. If a GET returns 404 and the application then sends a POST, the
-     * POST depends on that read, so both must run in the same database transaction.
+     * <p>If a failed call wrote nothing, however, its hold is kept. For example, if a GET returns 404 and the
+     * application then sends a POST, the POST depends on that read, so both must run in the same database transaction.
      */
     private void end(boolean succeeded) {
         boolean isAwaited;
@@ -273,7 +277,8 @@ public final class Call {
                 writesWillCommit = wrote;
                 checkBody();
             } else if (isAwaited) {
-                // The discarded branches' reads will not be checked, so a serializable run can no longer succeed.
+                // A serializable run must have all its reads checked for conflicts. Discarded branches are not checked,
+                // so such a run can no longer succeed.
                 request.confirmation.droppedWork();
             }
             close();
@@ -293,7 +298,10 @@ public final class Call {
         }
     }
 
-    /** Records that the response body could not be read. This fails the run if the call's writes would commit. */
+    /**
+     * Records that the response body could not be read. The application will assume that the call failed, so this
+     * method fails the run if the call's writes would still commit.
+     */
     public void bodyFailed(Throwable error) {
         synchronized (request.run) {
             bodyError = Objects.requireNonNull(error, "error");

@@ -18,7 +18,7 @@ import java.util.function.Consumer;
  * branch would still commit with the run, so the request is no longer allowed to succeed.
  */
 public final class Effects {
-    /** One call, payload, callback, or task for another thread. */
+    /** A call, a payload, a callback, or a task that was handed to another thread. */
     static final class Effect {
         /**
          * Maps each thread responsible for the effect to the sequence number at which that thread acted. For example,
@@ -34,8 +34,9 @@ public final class Effects {
     }
 
     /**
-     * The event that a callback waits for. COMMIT and ROLLBACK callbacks treat the rollback of an enclosing local
-     * transaction as their outcome, whereas COMPLETION callbacks always receive the run's outcome.
+     * The event that a callback waits for. If a COMMIT or ROLLBACK callback is registered in a local transaction that
+     * then rolls back, the callback is treated as if the run had rolled back. A COMPLETION callback always receives the
+     * run's actual outcome.
      */
     public enum Trigger {
         COMMIT,
@@ -105,7 +106,8 @@ public final class Effects {
     }
 
     /**
-     * Marks as rolled back every effect that the thread caused, directly or through tasks, since the given position.
+     * Marks the thread's effects as rolled back, from the given position onward. This includes the effects of tasks
+     * that the thread has created since that position.
      */
     private synchronized void rollBack(int position, Thread thread) {
         for (Effect effect : history.subList(position, history.size())) {

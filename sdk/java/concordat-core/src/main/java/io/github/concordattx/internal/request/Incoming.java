@@ -26,15 +26,20 @@ import java.util.stream.Stream;
  * An incoming request that takes part in its caller's transaction. This class runs the handler, ends its work, and
  * builds the signed response header.
  *
- * <p>After a success, the branches are normally prepared and the header lists their receipts. If the run uses holds,
- * the branches stay open instead, and the header carries a <em>ticket</em>, a token that the caller presents with its
- * next call. After a failure, the handler's writes are rolled back.
+ * <p>If the handler succeeds, the branches are normally prepared and the header lists their receipts. If the run uses
+ * holds, the branches stay open instead, and the header carries a <em>ticket</em>, a token that the caller presents
+ * with its next call. If the handler fails, its writes are rolled back.
+ *
+ * <p>Labels such as H2 and A3 refer to the rules in docs/design.
  */
 public final class Incoming implements Joined {
     final Request request;
     /** The request's transaction header, from which the response's signature is derived. */
     private final SignedHeader header;
-    /** Called if the handler succeeds without using a database or making a call, which suggests an unwrapped pool. */
+    /**
+     * Called if the handler succeeds without using a wrapped pool or calling a service. Such a handler may have written
+     * through an unwrapped pool.
+     */
     private final Runnable onNoWork;
     /** The registry of this replica's holds. It also counts the threads that transactional requests occupy. */
     private final Holder holder;
@@ -94,10 +99,10 @@ public final class Incoming implements Joined {
                 return succeeded ? hold() : holdWithoutWrites();
             }
 
-            // An exception handler may have turned the handler's exception into a successful status. The failed
-            // handler's work must still not be prepared. If it wrote, checkSuccess has already failed the run. If it
-            // only read, there is normally nothing to prepare. A serializable run prepares even read-only branches,
-            // however, so it needs an explicit rollback.
+            // If the handler threw, its work must not be prepared, even if the framework turned the exception into a
+            // successful status. If the handler wrote, checkSuccess has already failed the run. If it only read, there
+            // is normally nothing to prepare. However, a serializable run prepares even read-only branches, so in that
+            // case they must be rolled back explicitly.
             boolean leavesNothing = !succeeded || (handlerError != null && request.run.terms.serializable());
             return leavesNothing ? rollBack() : response(prepare(), List.of(), false);
         });
@@ -119,8 +124,8 @@ public final class Incoming implements Joined {
     }
 
     /**
-     * Ends the request's work by calling {@code ending}, and signs the header that it returns. If the run has failed by
-     * then, this rolls back and reports the failure instead. Either way, it ends the tracing span.
+     * Calls {@code ending} to end the request's work, and signs the resulting header. If the run has failed by then,
+     * this method rolls back and reports the failure instead. Either way, it ends the tracing span.
      */
     private ServiceReply conclude(int status, Supplier<ResponseHeader> ending) {
         try {
@@ -231,8 +236,8 @@ public final class Incoming implements Joined {
         // ones.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
-            // Once rolled back, those services' reads cannot be checked for conflicts, so the response must not claim
-            // to be serializable.
+            // Once those holds are rolled back, their reads cannot be checked for conflicts, so the response must not
+            // confirm that the call was serializable.
             request.confirmation.withhold();
             request.sender.dropHoldsAndLearnReads();
             request.run.throwFailure();

@@ -34,8 +34,9 @@ import java.util.stream.Stream;
 /**
  * Tracks the work of one handler, or of one run of a transaction function: its branches, calls and callbacks.
  *
- * <p>Several threads may use a request. It is guarded by the monitor of its {@link RunState}, so that no work can begin
- * after the run has failed or the request has ended. That monitor is never held while waiting for a branch.
+ * <p>Several threads may use a request. The request's state is guarded by the monitor of its {@link RunState}, so that
+ * no work can begin after the run has failed or the request has ended. That monitor is never held while waiting for a
+ * branch.
  *
  * <p>While the application's code runs, data sources and HTTP clients add their work to the request. If that code
  * succeeds, {@link #finishWork} stops further work and {@link #prepare} prepares the branches. {@link #close} then
@@ -87,7 +88,7 @@ public final class Request {
         return heldCall.hold();
     }
 
-    /** Returns whether the request was a transaction function that ran on this thread and has now ended. */
+    /** Returns whether the request has ended and belongs to a transaction function that ran on this thread. */
     public boolean hasReturnedToCaller() {
         return run.hasEnded()
                 && run.role != RunState.Role.SERVICE
@@ -101,8 +102,8 @@ public final class Request {
     }
 
     /**
-     * Attaches one of the application's JDBC connections to the request's branch for its pool, creating the branch if
-     * necessary. The returned session executes that connection's statements in the branch.
+     * Attaches one of the application's JDBC connections to a branch. The request creates one branch for each pool that
+     * it uses. The returned session executes the connection's statements in that branch.
      */
     public Session open(Handle handle) throws SQLException {
         LocalBranch local;
@@ -139,7 +140,7 @@ public final class Request {
      */
     boolean confirmsLevel(boolean keepsWork) {
         synchronized (run) {
-            // A call remains in progress until the library sees its response, so its reads are still unconfirmed.
+            // A service confirms its reads in its response, so the reads of a call in progress are still unconfirmed.
             return confirmation.coversCalls() && callsInProgress == 0 && (keepsWork || !hasWorked());
         }
     }
@@ -195,8 +196,8 @@ public final class Request {
     }
 
     /**
-     * Allows the request to use a database in which the run already has a branch. The database normally rejects a
-     * second branch as soon as it begins, so call this method before the first statement.
+     * Allows the request to use a database in which the run already has a branch. Call this method before the first
+     * statement, because a second branch is otherwise rejected as soon as it begins.
      */
     public void declareIndependent() {
         synchronized (run) {
@@ -265,7 +266,10 @@ public final class Request {
         return own;
     }
 
-    /** Returns whether all of the run's work is in a single local branch (L16). Call this after {@link #finishWork}. */
+    /**
+     * Returns whether all of the run's work is in a single local branch (rule L16 in docs/design/libraries). Call this
+     * after {@link #finishWork}.
+     */
     public boolean mayCommitInOnePhase() {
         // Only a prepared branch can be checked for serializability across databases.
         boolean needsValidation = run.terms.serializable();
@@ -276,8 +280,9 @@ public final class Request {
     }
 
     /**
-     * Commits directly instead of preparing, if {@link #mayCommitInOnePhase} allows it. The returned outcome takes
-     * precedence over any failure that the run records meanwhile. For example, a commit that succeeds after the run's timeout is still a commit.
+     * Commits the branch without preparing it. Call this only if {@link #mayCommitInOnePhase} returns true. The
+     * returned outcome takes precedence over any failure that the run records meanwhile. For example, a commit that
+     * succeeds after the run's timeout is still a commit.
      */
     public OnePhase.Outcome commitOnePhase() {
         OnePhase.Outcome outcome = branches.commitOnePhase();
@@ -339,8 +344,9 @@ public final class Request {
     }
 
     /**
-     * Takes over the callbacks of an earlier call in the hold. Each one is already wrapped to allow for any rollback of
-     * the local transaction that registered it, so all of them are invoked whatever the outcome.
+     * Takes over the callbacks of an earlier call in the hold. They can all be registered with the trigger COMPLETION,
+     * because each callback checks the outcome itself, and {@link Effects#takeCallbacks} has already accounted for any
+     * local rollbacks in that call.
      */
     private void inheritCallbacks(List<Consumer<Outcome>> callbacks) {
         callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));

@@ -52,9 +52,9 @@ public final class Timers {
     /**
      * Runs a short task on the timer thread after a delay.
      *
-     * <p>The executor wakes its thread whenever a new task reaches the head of the queue. Transactions set many
-     * timeouts and cancel them early, so nearly every timeout would cause a wakeup. Keeping a placeholder task at the
-     * head reduces this to one wakeup per {@link #TICK}, without delaying any task.
+     * <p>The executor wakes its thread whenever a new task reaches the head of the queue. Most timeouts are cancelled
+     * soon after they are set, so the queue is often empty, and nearly every new timeout would cause a wakeup. Keeping
+     * a placeholder task at the head reduces this to one wakeup per {@link #TICK}, without delaying any task.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     private static Future<?> schedule(long delay, Runnable task) {
@@ -115,7 +115,7 @@ public final class Timers {
         }
     }
 
-    /** Interrupts the thread that created it, at most once, and records the reason. */
+    /** A one-shot alarm. Ringing it interrupts the thread that created it, and records the reason. */
     public static final class Alarm {
         private final Thread thread = Thread.currentThread();
         private boolean stopped;

@@ -63,7 +63,7 @@ public final class CallLog {
         }
 
         /**
-         * Returns whether the response was lost, so the service may have done work that the sender does not know of.
+         * Returns whether the response was lost. If so, the service may have done work without the sender's knowledge.
          */
         private boolean lostResponse() {
             boolean isUnanswered = status == 0 || status == 502 || status == 503 || status == 504;
@@ -71,9 +71,9 @@ public final class CallLog {
         }
 
         /**
-         * Returns whether the call may have left a branch in a database that its response does not name. That is
-         * possible if the service holds a branch open or is not a <em>leaf</em>. A leaf is a service that made no calls
-         * and used at most one pool.
+         * Returns whether the call may have created a branch that the response does not mention. That is possible if
+         * the service holds a branch open, or if it is not a <em>leaf</em>. A leaf is a service that made no calls and
+         * used at most one pool.
          */
         private boolean mayHideBranch() {
             return !header.leaf() || !header.tickets().isEmpty();
@@ -118,7 +118,8 @@ public final class CallLog {
                     : Optional.empty();
         }
 
-        // An earlier request to the same host went unanswered, and has probably left the first branch behind.
+        // An earlier request to the same host went unanswered. It probably created the first branch, and the failed
+        // call is a retry of it.
         if (others.stream().anyMatch(call -> call.host.equals(second.host) && call.lostResponse())) {
             return Optional.of(REPEATED);
         }
@@ -131,7 +132,7 @@ public final class CallLog {
             return Optional.empty();
         }
 
-        // If nothing else can have used the database, the failed call must itself have been delivered twice.
+        // If nothing else could have used the database, the failed call must itself have been delivered twice.
         boolean mayShareDatabase = usedPool || others.stream().anyMatch(Entry::mayHideBranch);
         return Optional.of(mayShareDatabase ? Holding.ON.adviceForSecondCall() : REPEATED);
     }
@@ -151,8 +152,8 @@ public final class CallLog {
 
     /**
      * Returns advice for two calls that used one database. If the calls went to different services and neither service
-     * made calls of its own, those services must share the database. Otherwise, both calls may have ended up at the
-     * same service, and a hold would help.
+     * made calls of its own, the cause is that the two services share the database. Otherwise, both calls may have
+     * ended up at the same service, and a hold would help.
      */
     private static String adviceForPair(ResponseHeader first, ResponseHeader second) {
         if (first.leaf() && second.leaf() && !first.service().equals(second.service())) {

@@ -120,9 +120,9 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         }
 
         if (kind == Kind.SECOND_CALL) {
-            // The message includes advice on how to avoid using the database twice. Prefer the service's advice when
-            // only the service can see the cause: when the run uses holds, or when the service made calls of its own or
-            // used several pools. The header value is "failed second-call PARTICIPANT".
+            // The header value is "failed second-call PARTICIPANT". The error message must explain how to avoid using
+            // that database twice. Prefer the service's advice if the run uses holds, or if the service made calls of
+            // its own or used several pools, because only the service can then see the cause.
             boolean serviceKnowsMore = holding == Holding.ON || !header.leaf();
             String advice =
                     serviceKnowsMore && !header.reason().isEmpty() ? header.reason() : holding.adviceForSecondCall();
@@ -138,8 +138,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
     /**
      * Returns the failure to throw when the application attempts more work in a failed run. For a conflict, the result
-     * omits the database error. Otherwise, a handler that retries its local transaction on serialization failures would
-     * loop forever.
+     * omits the database error. If it included that error, a handler that retries its local transaction on
+     * serialization failures would loop forever, because every attempt would fail in the same way.
      */
     Failure forLaterWork() {
         if (!isConflict() || cause == null) {

@@ -16,11 +16,11 @@ import java.util.stream.Collectors;
  * Ticket}s instead.
  *
  * @param value the part before the parameters, such as "none" or "failed conflict"
- * @param reads the participants in which the request's reads were protected against lost updates until their branch
- *     ended. A write from another branch lacks that protection; see {@link Receipts#protectedReads}
+ * @param reads the participants that the request read at an isolation level that prevents lost updates. That protection
+ *     ended with the branch, so the run must not write to them from another branch; see {@link Receipts#protectedReads}
  * @param participant the participant in which a failure occurred, or ""
- * @param readOnly whether the call added no writes to the holds that the tickets identify
- * @param unavailable whether a database or service was unable to take part in the request or its calls
+ * @param readOnly true if the call wrote nothing in the holds identified by {@code tickets}
+ * @param unavailable whether the request, or any call that it made, found a database or service unavailable
  * @param serializable in a serializable run, whether all of the request's reads will be checked for conflicts
  * @param reason a human-readable explanation of a failure or refusal, or ""
  * @param service the name of the responding service, or ""
@@ -123,8 +123,8 @@ public record ResponseHeader(
     }
 
     /**
-     * Parses a header. If its parameters are invalid, a header that reports a failure is returned without them, and any
-     * other header yields {@link #MALFORMED}.
+     * Parses a header. Returns {@link #MALFORMED} if its parameters are invalid, unless the header reports a failure.
+     * In that case, the failure is kept and the parameters are dropped.
      */
     public static ResponseHeader parse(String text) {
         String value = text.split(";", 2)[0];

@@ -5,12 +5,12 @@ import io.github.concordattx.internal.support.Timers;
 import java.util.function.Consumer;
 
 /**
- * One request's view of its run: the {@link Terms}, the remaining time, and whether the run can still commit. Branches,
- * holds and local transactions share this object, so that they need no reference to the request itself. This class is
- * thread-safe.
+ * One request's view of its run: the run's identity and limits ({@link Terms}), the remaining time, and whether the run
+ * can still commit. Branches, holds and local transactions share this object, so that they need no reference to the
+ * request itself. This class is thread-safe.
  *
  * <p>An application can catch any exception, so throwing one is not enough to stop a commit. The library also records
- * each failure here, and checks the record before further work and before it prepares.
+ * each failure here, and checks for a recorded failure before it accepts further work or prepares a branch.
  *
  * <p>There are three ways to record a problem. {@link #fail} and {@link #refuse} fail the run at once, and can replace
  * a less serious failure. {@link #failUnlessFailed} never replaces a failure. {@link #forbidSuccess} lets the request
@@ -52,8 +52,8 @@ public final class RunState {
     /** Why the run cannot commit, or null if it still can. A failure is never cleared. */
     private volatile Failure failure;
     /**
-     * Whether a database or service was unable to take part. This is reported to the cluster, so that the console
-     * attributes a rollback to the outage rather than to the application. It does not affect the outcome.
+     * Whether a database or service was unable to take part in the run. This is reported to the cluster, so that the
+     * console attributes a rollback to the outage rather than to the application. It does not affect the outcome.
      */
     private volatile boolean unavailable;
     /** Logs a warning, at most once per route or transaction name. */
@@ -126,8 +126,8 @@ public final class RunState {
     }
 
     /**
-     * Records a timeout failure if the given deadline, such as that of a hold, has passed according to
-     * {@link Timers#now}.
+     * Records a timeout failure if the given deadline has passed. The deadline uses the {@link Timers#now} clock, and
+     * may belong to a hold rather than to this request.
      */
     public synchronized void checkTimeoutOf(long end) {
         if (failure == null && Timers.now() >= end) {
@@ -147,7 +147,10 @@ public final class RunState {
         return next.toException(id, null);
     }
 
-    /** Attaches the participant's name to a failure. A branch may learn that name only after rolling back. */
+    /**
+     * Attaches the participant's name to a failure. This is a separate step because the name comes from the database,
+     * and a failed branch may be unable to query it before rolling back.
+     */
     public synchronized void locate(Failure which, String participant) {
         if (which.equals(failure)) {
             failure = which.at(participant);
@@ -211,7 +214,7 @@ public final class RunState {
         warnings.accept(remark);
     }
 
-    /** Throws unless the request may do more work. */
+    /** Throws if the run has failed or timed out, or if the request has ended. */
     public synchronized void check() {
         if (!ended) {
             checkTimeout();

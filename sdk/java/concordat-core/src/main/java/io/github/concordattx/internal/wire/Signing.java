@@ -80,7 +80,8 @@ public final class Signing {
     }
 
     /**
-     * Returns the text to sign. It includes the method, so a gateway cannot reuse a POST's header in a GET subrequest.
+     * Returns the text to sign. It includes the HTTP method, so the signature is invalid if a gateway copies the header
+     * from a POST request to a GET subrequest.
      */
     static String requestMessage(String method, String content) {
         return "concordat-request\n" + method + "\n" + content;
@@ -117,7 +118,7 @@ public final class Signing {
         require(name.matches(), "the Concordat-Transaction header is malformed: it must start with ID:RUN");
         parameter(parts, "call", CALL);
 
-        // No run lasts longer than MAX_TIMEOUT, so also reject an expiry time that lies further in the future.
+        // No run lasts longer than MAX_TIMEOUT, so also reject a header that expires more than MAX_TIMEOUT from now.
         long expires = Long.parseLong(parameter(parts, "expires", NUMBER));
         long validFrom = expires - Terms.MAX_TIMEOUT - CLOCK_SKEW;
         long validUntil = expires + CLOCK_SKEW;

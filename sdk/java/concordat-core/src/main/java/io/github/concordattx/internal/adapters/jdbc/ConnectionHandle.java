@@ -34,8 +34,8 @@ public final class ConnectionHandle implements InvocationHandler {
     private final Handle handle;
     private final boolean strict;
     /**
-     * Executes this connection's statements in the branch of the request {@code owner}. Both fields are null outside a
-     * run.
+     * Executes this connection's statements in a branch. {@code owner} is the request that the branch belongs to. Both
+     * fields are null outside a run.
      */
     private Session session;
 
@@ -47,8 +47,8 @@ public final class ConnectionHandle implements InvocationHandler {
     }
 
     /**
-     * Opens a connection for the application. In strict mode, it rejects statements that are neither in a run nor
-     * marked as outside work.
+     * Opens a connection for the application. In strict mode, the connection rejects statements that are neither in a
+     * run nor marked as outside work.
      */
     public static Connection open(Pool pool, boolean strict) throws SQLException {
         Context context = Context.current();
@@ -73,7 +73,10 @@ public final class ConnectionHandle implements InvocationHandler {
                 : new ConnectionHandle(new Handle(pool, connection), strict).connect();
     }
 
-    /** Joins the branch or acquires a pooled connection now, so that errors surface in getConnection as usual. */
+    /**
+     * Joins the branch or acquires a pooled connection immediately, so that getConnection throws any error, as it would
+     * with an unwrapped pool.
+     */
     private Connection connect() throws SQLException {
         try {
             if (route() == null) {
@@ -98,12 +101,12 @@ public final class ConnectionHandle implements InvocationHandler {
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
-            // The connection belongs to a request, but the current thread may have none. Switching to a pooled
-            // connection would then silently commit statements outside the transaction, so it is allowed only for
-            // outside work, or after the run has returned to its caller. Otherwise, keep the session, which rejects
-            // statements once its request has ended.
+            // A thread that has no request may be using a connection that still belongs to one. Switching to a pooled
+            // connection would silently commit that thread's statements outside the transaction, so switch only for
+            // outside work, or once the run has ended and control has returned to the application. Otherwise, keep the
+            // session, which rejects statements once its request has ended.
             if (request == null && !Context.isOutside() && !owner.hasReturnedToCaller()) {
-                return session; // The connection was passed to another thread, or kept after its request.
+                return session; // The connection was passed to another thread, or outlived its request.
             }
             handle.leave(session);
             session = null;
@@ -172,9 +175,9 @@ public final class ConnectionHandle implements InvocationHandler {
     }
 
     /**
-     * Forwards a method to the pooled connection, and tracks open transactions and session changes, in case the
-     * application later uses this connection in a run. A rollback with an argument only returns to a savepoint, so it
-     * leaves the transaction open.
+     * Forwards a method to the pooled connection. It also tracks open transactions and session changes, which matter if
+     * the application later uses this connection in a run. Note that {@code rollback(Savepoint)}, unlike
+     * {@code rollback()}, leaves the transaction open.
      */
     private Object outside(Method method, Object[] args) throws SQLException {
         Object result = Proxies.call(handle.own(), method, args);

@@ -28,7 +28,10 @@ import java.util.UUID;
  * only if the application has done nothing with the original but bind immutable values.
  */
 final class FirstStatement {
-    /** Low enough to leave room for the prefix's parameters within the limit of every driver version. */
+    /**
+     * The most parameters that an eligible statement may have. This leaves room for the prefix's parameters within the
+     * limit of every driver version.
+     */
     private static final int MAX_PARAMETERS = 32_000;
 
     private static final Set<String> RESULT_GETTERS =
@@ -99,8 +102,9 @@ final class FirstStatement {
     }
 
     /**
-     * Returns the work for a no-argument execute call. For an eligible statement, this is a {@link BeginCarrier}, which
-     * lets the branch add its prefix. Otherwise it is {@code alone}, which executes the original statement.
+     * Returns the action that implements a no-argument execute method, such as {@code executeUpdate()}. For an eligible
+     * statement, this is a {@link BeginCarrier}, which lets the branch add its prefix. Otherwise it is {@code alone},
+     * which executes the original statement.
      */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
@@ -119,8 +123,9 @@ final class FirstStatement {
     }
 
     /**
-     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, it searches the raw SQL,
-     * including literals and comments. A false match merely disables the optimization, at the cost of a round trip.
+     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, this method searches the
+     * raw SQL, so it also matches characters in literals and comments. Such a false match merely disables the
+     * optimization, at the cost of a round trip.
      */
     private boolean isSingleAndFullyBound() {
         long placeholders = sql.chars().filter(c -> c == '?').count();
@@ -128,8 +133,9 @@ final class FirstStatement {
     }
 
     /**
-     * Checks that the statement returns only an update count. A result set would couple the lifetimes of the original
-     * and the substitute, for example through closeOnCompletion.
+     * Checks that the statement returns only an update count. A result set would belong to the substitute, but could
+     * also affect the original: with closeOnCompletion, for example, closing the result set would have to close both
+     * statements.
      */
     private boolean returnsOnlyCount(String method, SqlText text) {
         boolean mayReturnRows = sql.toLowerCase(Locale.ROOT).contains("returning");

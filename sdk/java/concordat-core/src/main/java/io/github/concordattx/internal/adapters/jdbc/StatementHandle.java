@@ -142,8 +142,8 @@ final class StatementHandle implements InvocationHandler {
     }
 
     /**
-     * Closes a statement or result set, and fails the run on error. Closing reads the rest of a streamed result, which
-     * can fail, and frameworks ignore such errors.
+     * Closes a statement or result set, and fails the run on error. Closing can fail because it reads the rest of a
+     * streamed result. Throwing the exception is not enough, because frameworks ignore errors from {@code close}.
      */
     private Object close(Work<Object, SQLException> driver) throws SQLException {
         try {

@@ -22,12 +22,14 @@ import org.springframework.aop.support.AopUtils;
 import org.springframework.util.ClassUtils;
 
 /**
- * Keeps a run's uncommitted data out of Hibernate's second-level and query caches, which Hibernate would update at the
- * local commit. This class is public only for {@link ServiceLoader}.
+ * Keeps a run's uncommitted data out of Hibernate's second-level and query caches. Hibernate would otherwise update
+ * them when the local transaction commits, while the run can still roll back. This class is public only so that
+ * {@link ServiceLoader} can load it.
  *
  * <p>As in {@link TransactionalCache}, an update becomes an eviction, which is repeated once the outcome is known.
  * Unlike Spring's caches, Hibernate's are never read or populated inside a run. Using a cache is safe only until the
- * run writes, and asking the database about that at every entity lookup would cost more than the cache saves.
+ * run writes, and querying the database at every entity lookup to find out whether the run has written would cost more
+ * than the cache saves.
  *
  * <p>The proxies wrap the interfaces between Hibernate and its cache provider. They match methods by name, so that one
  * jar supports Hibernate 6 and 7.
@@ -88,8 +90,9 @@ public final class HibernateCaches implements ServiceContributor {
     /** Wraps the cache access strategy for one type of entity, collection or natural id. */
     private static CachedDomainDataAccess wrapAccess(CachedDomainDataAccess access, OpenChanges changes) {
         return proxy(access, (method, args, original) -> {
-            // Outside a run, use the cache as usual, except for keys that a run has changed and may commit at any
-            // moment. The key is args[1] in methods that take a session first, and args[0] in the others.
+            // Outside a run, use the cache as usual, but bypass it for keys that a run has changed, because that run
+            // may commit at any moment. The key is args[1] in methods that take a session first, and args[0] in the
+            // others.
             if (!Concordat.inTransaction()) {
                 return switch (method) {
                     case "get" -> changes.contains(args[1]) ? null : original.call();
@@ -114,8 +117,7 @@ public final class HibernateCaches implements ServiceContributor {
     /**
      * Caches a loaded row unless it may be stale. A transaction whose snapshot predates a run's commit still reads the
      * old row after the eviction. Hibernate normally rejects such a row by comparing the transaction's start time with
-     * the time when the cache entry was unlocked, but runs take no cache locks, so this method makes an equivalent
-     * check.
+     * the time when the cache entry was unlocked. Runs take no cache locks, so this method makes an equivalent check.
      */
     private static Object putIfCurrent(
             CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)
@@ -136,8 +138,8 @@ public final class HibernateCaches implements ServiceContributor {
     }
 
     /**
-     * Evicts now and again after the outcome. Returns null, which Hibernate interprets as "no lock" when it is the
-     * result of {@code lockItem} or {@code lockRegion}.
+     * Evicts the key immediately, and a second time once the outcome is known. Returns null, which Hibernate interprets
+     * as "no lock" when it is the result of {@code lockItem} or {@code lockRegion}.
      */
     private static Object evict(OpenChanges changes, Object key, Runnable eviction) {
         changes.add(key, eviction);

@@ -9,9 +9,10 @@ import org.springframework.cache.Cache;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * The view of a Spring cache from inside a run. Once the request has written to a database, it bypasses the cache:
- * cached values would not reflect its changes, and caching new values would publish those changes before the commit.
- * For example, a {@code @CachePut} of a new price only evicts the old price, because the run may still roll back.
+ * The view of a Spring cache from inside a run. Once the request has written to a database, the cache is bypassed:
+ * cached values would not reflect the request's changes, and caching new values would publish those changes before the
+ * commit. For example, a {@code @CachePut} of a new price only evicts the old price, because the run may still roll
+ * back.
  *
  * <p>The cache is also bypassed if the request may see the uncommitted writes of an earlier call in a hold, or if the
  * run is serializable; see {@link Concordat#mustBypassCaches}.
@@ -69,7 +70,10 @@ final class TransactionalCache implements Cache {
         return lookUp(key, () -> target.get(key, type));
     }
 
-    /** Calls the loader directly, because the target would cache the result even if the loader wrote to a database. */
+    /**
+     * Calls the loader directly on a miss. If the loader were passed to the underlying cache, its result would be
+     * cached even if it had written to a database.
+     */
     @Override
     @SuppressWarnings("unchecked")
     public <T> T get(Object key, Callable<T> loader) {

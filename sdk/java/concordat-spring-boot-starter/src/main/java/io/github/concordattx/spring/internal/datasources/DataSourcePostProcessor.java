@@ -48,8 +48,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
     /** The data sources that the configuration keeps out of transactions. */
     private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
     /**
-     * Whether startup has finished. Strict mode, which rejects statements that have lost their transaction context, is
-     * off until then so that migrations and schema checks can run.
+     * Whether startup has finished. Until then, strict mode is off. That mode rejects statements that have no
+     * transaction context, so it would break migrations and schema checks.
      */
     private volatile boolean started;
 
@@ -58,8 +58,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         this.beans = beans;
 
         // Hibernate's id generators must commit outside the run. Otherwise a rollback would undo their counter updates,
-        // and they could issue the same ids twice. The library recognizes their work by the IsolationDelegate
-        // interface, so it cannot support a version of Hibernate that lacks it.
+        // and they could issue the same ids twice. The library relies on Hibernate's IsolationDelegate interface to
+        // recognize their statements, so it cannot support a version without that interface.
         Assert.state(
                 !ClassPath.has("org.hibernate.Session")
                         || ClassPath.has("org.hibernate.resource.transaction.spi.IsolationDelegate"),
@@ -136,8 +136,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         DataSource wrapper = lenient.withStrict(options.strict());
 
         // Code with NOT_SUPPORTED propagation expects its writes to commit on their own, which they would not do in a
-        // branch. Spring does not notify transaction listeners about NOT_SUPPORTED, so check for it whenever a
-        // connection is requested.
+        // branch. Spring does not notify transaction listeners about NOT_SUPPORTED, so check for a suspended
+        // transaction whenever a connection is requested.
         boolean refusesSuspension = ClassPath.SPRING_JDBC && properties.suspension() != SuspensionMode.JOIN;
         return redirect(source, () -> {
             if (refusesSuspension && LocalTransactions.isSuspendedInRun()) {

@@ -37,8 +37,8 @@ import org.springframework.web.util.pattern.PathPatternParser;
  * Installs the servlet filters that let the application join its callers' transactions.
  *
  * <p>A request passes through three filters. The first handles the signed OPTIONS requests that prepare or roll back a
- * hold, so that no security filter can reject them. The second marks the work of the following filters as outside work.
- * The third, {@link ConcordatFilter}, joins the transaction after authentication.
+ * hold, so that no security filter can reject them. The second makes subsequent filters, such as authentication, run as
+ * outside work. The third, {@link ConcordatFilter}, joins the transaction after authentication.
  */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
@@ -67,8 +67,8 @@ public final class ServletConfiguration {
     }
 
     /**
-     * Returns a function that finds the first matching entry of {@code concordat.routes}, or else the service's
-     * defaults.
+     * Returns a function that maps a request to its route options. These come from the first matching entry of
+     * {@code concordat.routes}, or from the service's defaults if no entry matches.
      */
     private static Function<HttpServletRequest, Route> routes(ConcordatProperties properties) {
         Route others = properties.service().toRoute();
@@ -90,7 +90,10 @@ public final class ServletConfiguration {
             return new Rule(pattern, entry.methods(), entry.toRoute(path, defaults));
         }
 
-        /** Also matches variants that may reach the same handler: HEAD for GET, and paths with extra slashes. */
+        /**
+         * Returns whether the rule applies to the request. A GET rule also matches HEAD, and extra slashes in the path
+         * are ignored, because these variants may reach the same handler.
+         */
         boolean matches(HttpServletRequest request) {
             String method = request.getMethod();
             boolean methodMatches = methods.isEmpty()
@@ -144,8 +147,8 @@ public final class ServletConfiguration {
         }
 
         /**
-         * Reports the matched route pattern, so that warnings are logged once per route. Spring adds a bean of this
-         * type to every handler mapping.
+         * Reports the matched route pattern, so that warnings are logged once per route. Spring automatically adds
+         * MappedInterceptor beans to every handler mapping.
          */
         @Bean(defaultCandidate = false)
         MappedInterceptor concordatPatternInterceptor() {

@@ -27,10 +27,10 @@ import org.springframework.util.Assert;
  *     requests.
  * @param suspension How to handle REQUIRES_NEW and NOT_SUPPORTED inside a transaction: refuse, join or commit-alone.
  *     Read-only work always joins.
- * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
- *     may therefore run when the local transaction ends.
- * @param excludedClients HTTP client bean names and Dubbo interface names whose calls stay out of transactions, such as
- *     clients for third-party services.
+ * @param cleanupSynchronizations Class names of transaction synchronizations that use afterCompletion only for cleanup.
+ *     They run when the local transaction ends, without waiting for the global outcome.
+ * @param excludedClients Clients whose calls do not take part in transactions, such as clients for third-party
+ *     services. Each entry is the bean name of an HTTP client or the name of a Dubbo interface.
  * @param service Options for this service, and defaults for its routes.
  * @param routes Routes that take part in transactions. The first matching entry applies.
  * @param dataSources Options for each data source, keyed by bean name.
@@ -63,8 +63,8 @@ public record ConcordatProperties(
     /**
      * Options for this service, and defaults for its routes.
      *
-     * @param incoming Set to accept or require to let all routes take part. By default, only the routes listed in
-     *     concordat.routes do.
+     * @param incoming How routes treat callers' transactions. With "accept" or "require", all routes take part. By
+     *     default, only the routes listed in concordat.routes do.
      * @param isolation Isolation level in this service's databases.
      * @param maxTimeout Upper limit on the timeout that a caller can request, at most 60 s.
      * @param independent Whether requests may share a database with other branches of their transaction, as when two

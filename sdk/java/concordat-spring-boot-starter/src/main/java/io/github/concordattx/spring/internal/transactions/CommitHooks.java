@@ -42,7 +42,9 @@ final class CommitHooks implements TransactionSynchronization {
         deferHooks();
     }
 
-    /** Wraps the hooks again, because the flush during the commit may have published more events. */
+    /**
+     * Defers any hooks added since beforeCompletion, because the ORM flush during the commit may publish more events.
+     */
     @Override
     public void afterCommit() {
         deferHooks();
@@ -122,7 +124,8 @@ final class CommitHooks implements TransactionSynchronization {
             if (status == STATUS_COMMITTED) {
                 Consumer<Outcome> hook = withThreadState();
 
-                // Routing data sources must give the hook the same databases that they select for this thread now.
+                // The hook runs later but must use the same databases, so capture each routing data source's current
+                // target.
                 Concordat.afterCompletion(ClassPath.SPRING_JDBC ? Routers.withPresentChoices(hook) : hook);
             } else {
                 target.afterCompletion(status);
@@ -130,15 +133,16 @@ final class CommitHooks implements TransactionSynchronization {
         }
 
         /**
-         * Returns the hook with this thread's state, such as the tenant or user, attached as it would be for an
-         * {@code @Async} method. This is necessary because a service runs its hooks on another thread.
+         * Wraps the hook so that it sees this thread's state, such as the tenant or user, even though a service runs
+         * its hooks on another thread. The task decorators copy that state, as they do for {@code @Async} methods.
          */
         private Consumer<Outcome> withThreadState() {
             Thread origin = Thread.currentThread();
             AtomicReference<Outcome> learned = new AtomicReference<>();
             Runnable plain = () -> complete(learned.get());
 
-            // Decorate as outside work. Otherwise Concordat's own decorator would reject the hook's statements.
+            // Apply the decorators outside the run. They include Concordat.guard, which would otherwise treat the hook
+            // as a task started in the run, and reject its statements.
             Runnable decorated = Concordat.callOutside(() -> decorator.decorate(plain));
 
             return outcome -> {

@@ -22,7 +22,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  * messages too early.
  *
  * <p>Second, a local rollback cannot undo a call to another service. The listener reports each rollback to the run,
- * which then refuses to commit if the transaction called a service that wrote data.
+ * which then refuses to commit if the rolled-back transaction called a service that wrote data.
  *
  * <p>Third, the propagation modes REQUIRES_NEW and NOT_SUPPORTED suspend the outer transaction so that their writes
  * survive its rollback, which a savepoint cannot provide. {@link Suspension} intercepts annotated methods with these
@@ -65,8 +65,9 @@ public final class LocalTransactions implements TransactionExecutionListener {
     }
 
     /**
-     * Returns this thread's open transactions. Completed transactions must be removed first, because Spring does
-     * not notify listeners if a synchronization throws a TransactionException before the commit.
+     * Returns this thread's open transactions. The map may still contain completed transactions, so they are removed
+     * first. They are left behind because Spring does not notify listeners if a synchronization throws a
+     * TransactionException before the commit.
      */
     private static Collection<Open> unfinished() {
         OPEN.get().keySet().removeIf(TransactionExecution::isCompleted);
@@ -92,8 +93,8 @@ public final class LocalTransactions implements TransactionExecutionListener {
 
     /**
      * Rejects a REQUIRES_NEW transaction that may write, unless the application has chosen to let it join the run.
-     * Listeners are not told the propagation mode. However, if a manager begins a transaction while another of its
-     * transactions is open, and the new one is not NESTED, the manager must have suspended the first.
+     * Listeners are not told the propagation mode, so it must be inferred: if a manager begins a transaction while
+     * another of its transactions is open, and the new one is not NESTED, the manager must have suspended the first.
      */
     @Override
     public void beforeBegin(TransactionExecution transaction) {
@@ -121,8 +122,8 @@ public final class LocalTransactions implements TransactionExecutionListener {
 
         OPEN.get().put(transaction, new Open(this, LocalScope.begin(), brokers));
 
-        // A NESTED transaction shares the synchronizations of its outer transaction, which has already registered
-        // these.
+        // A NESTED transaction shares the synchronizations of its outer transaction, so it does not need to register
+        // them again.
         if (!transaction.isNested() && TransactionSynchronizationManager.isSynchronizationActive()) {
             TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses, decorator));
             TransactionSynchronizationManager.registerSynchronization(brokers);

@@ -116,7 +116,7 @@ public final class TransactionAdvice implements MethodInterceptor {
     private static Ending run(MethodInvocation call, Definition definition) throws Throwable {
         Object value;
         try {
-            // Clone the invocation, because it can proceed only once and a retry must run the advice chain again.
+            // Clone the invocation, because it can proceed only once, whereas every retry must run the advice chain.
             value = ((ProxyMethodInvocation) call).invocableClone().proceed();
         } catch (Throwable e) {
             if (definition.noRollbackFor.stream().anyMatch(type -> type.isInstance(e))) {
