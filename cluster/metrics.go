@@ -29,16 +29,22 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		})
 	}
 	return &metrics{
-		apply:    histogram("raft_apply_seconds", "Time from proposing a log entry until the leader has applied it.", 0.00025, 16),
-		sync:     histogram("raft_log_sync_seconds", "Time to write and sync log entries.", 0.0001, 16),
-		batch:    histogram("raft_entry_commands", "Commands per log entry (group commit), measured on the leader.", 1, 13), // up to maxBatchCommands
-		snapshot: histogram("raft_snapshot_seconds", "Time to write a snapshot or receive one from the leader.", 0.004, 14),
+		apply: histogram("raft_apply_seconds",
+			"Time taken by the leader to replicate and apply a Raft log entry.", 0.00025, 16),
+		sync: histogram("raft_log_sync_seconds",
+			"Time taken to write a batch of Raft log entries and sync it to disk.", 0.0001, 16),
+		batch: histogram("raft_entry_commands",
+			"Number of commands that the leader batched into each Raft log entry.", 1, 13), // up to maxBatchCommands
+		snapshot: histogram("raft_snapshot_seconds",
+			"Time taken to write a Raft snapshot or to receive one from the leader.", 0.004, 14),
 		snapshotBytes: auto.NewGauge(prometheus.GaugeOpts{
-			Namespace: "concordat", Name: "raft_snapshot_bytes", Help: "Size of the last snapshot that this process wrote, or 0.",
+			Namespace: "concordat", Name: "raft_snapshot_bytes",
+			Help: "Size of the last Raft snapshot that this node wrote, or 0 if it has written none since startup.",
 		}),
 		leaderChanges: auto.NewCounter(prometheus.CounterOpts{
 			Namespace: "concordat", Name: "leader_changes_total",
-			Help: "Times this node learned of a leader, including the first leader and a leader that returned.",
+			Help: "Number of leader changes seen by this node. Finding a leader after startup also counts, as does " +
+				"regaining contact with the same leader.",
 		}),
 	}
 }

@@ -24,7 +24,8 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 	n.collectReplica(gauge)
 	n.collectState(gauge)
 	n.coordinator.Gauges(gauge)
-	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(n.replica.Status().SnapshotInstalls))
+	metric(prometheus.CounterValue, "raft_snapshot_installs_total",
+		"Number of Raft snapshots that this node received from a leader.", float64(n.replica.Status().SnapshotInstalls))
 
 	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0, alertAgent: 0, alertImpaired: 0}
 	for _, name := range alert.Names {
@@ -34,7 +35,9 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 		alerts[a.GetName()]++
 	}
 	for name, count := range alerts {
-		gauge("alerts", "Alerts firing on this node. The leader also counts cluster-wide alerts.", float64(count), "kind", name)
+		gauge("alerts",
+			"Number of alerts firing on this node, by alert name. On the leader, this includes cluster-wide "+
+				"alerts.", float64(count), "kind", name)
 	}
 }
 
@@ -46,28 +49,42 @@ func (n *Node) collectReplica(gauge coordinator.GaugeFunc) {
 	if contact < 0 {
 		contact = -1
 	}
-	gauge("raft_state", "1 for the Raft role of this node.", 1, "role", st.Role)
-	gauge("raft_term", "Raft term.", float64(st.Term))
-	gauge("raft_last_index", "Index of the last log entry.", float64(st.LastIndex))
-	gauge("raft_commit_index", "Index of the last entry known to be committed.", float64(st.CommitIndex))
-	gauge("raft_applied_index", "Index of the last command applied.", float64(st.AppliedIndex))
-	gauge("raft_snapshot_index", "Index of the last snapshot.", float64(st.SnapshotIndex))
-	gauge("raft_last_contact_seconds", "Time since this follower last heard from a leader; 0 at the leader, -1 before the first contact.", contact)
-	gauge("raft_queue_commands", "Commands waiting to be appended to the log.", float64(st.QueuedCommands))
-	gauge("raft_voters", "Voting members of the cluster, according to this node's log.", float64(len(st.Voters())))
+	gauge("raft_state", "Always 1. The label gives this node's current Raft role.", 1, "role", st.Role)
+	gauge("raft_term", "Current Raft term of this node.", float64(st.Term))
+	gauge("raft_last_index", "Index of the last entry in this node's Raft log.", float64(st.LastIndex))
+	gauge("raft_commit_index",
+		"Index of the last Raft log entry that this node knows to be committed.", float64(st.CommitIndex))
+	gauge("raft_applied_index",
+		"Raft log index of the last command that this node applied to its state.", float64(st.AppliedIndex))
+	gauge("raft_snapshot_index",
+		"Index of the last log entry included in this node's latest Raft snapshot.", float64(st.SnapshotIndex))
+	gauge("raft_last_contact_seconds",
+		"Time since this node last heard from a leader. The value is 0 on the leader itself, and -1 before the "+
+			"first contact.", contact)
+	gauge("raft_queue_commands",
+		"Number of commands waiting to be appended to the Raft log.", float64(st.QueuedCommands))
+	gauge("raft_voters",
+		"Number of voting members in the cluster, according to this node's Raft log.", float64(len(st.Voters())))
 	gauge("cluster_info", "Always 1. The labels identify the node and its cluster.", 1, "cluster_id", st.ClusterID, "node_id", st.NodeID)
 	if n.Leads() {
 		for peer, age := range r.PeerContacts() {
-			gauge("raft_peer_contact_seconds", "At the leader: time since the peer last accepted a request from it.", age.Seconds(), "peer", peer)
+			gauge("raft_peer_contact_seconds",
+				"Age of the most recent Raft request that the peer has acknowledged. Leader only.",
+				age.Seconds(), "peer", peer)
 		}
 	}
 	if bytes, err := r.LogBytes(); err == nil {
-		gauge("raft_log_bytes", "Size of the file that holds the log; it does not shrink.", float64(bytes))
+		gauge("raft_log_bytes",
+			"Size of the Raft log file. The file never shrinks, but freed space is reused.", float64(bytes))
 	}
 	if disk, err := r.DiskSpace(); err == nil {
-		gauge("disk_free_ratio", "Free fraction of the file system that holds the data directory, 0 to 1.", disk.FreePercent()/100)
+		gauge("disk_free_ratio",
+			"Fraction of space that is free (0 to 1) on the file system that holds the data directory.",
+			disk.FreePercent()/100)
 	}
-	gauge("disk_reserve_ratio", "Fraction of free disk space below which new transactions are rejected.", n.cfg.DiskReserve)
+	gauge("disk_reserve_ratio",
+		"Value of --disk-reserve. The leader rejects new transactions while its concordat_disk_free_ratio is "+
+			"below this value.", n.cfg.DiskReserve)
 }
 
 // collectState reports the gauges of the replicated state.
@@ -88,14 +105,22 @@ func (n *Node) collectState(gauge coordinator.GaugeFunc) {
 			}
 		}
 	})
-	gauge("state_unfinished", "Unfinished transactions in the replicated state.", float64(live))
-	gauge("state_finished", "Finished transactions whose full record is retained.", float64(finished))
-	gauge("state_outcomes", "Records that keep only an id and an outcome. They cover older finished transactions and refused runs.", float64(outcomes))
-	gauge("state_needs_operator", "Transactions waiting for an operator.", float64(manual))
+	gauge("state_unfinished",
+		"Number of transactions that are undecided or still have unsettled branches.", float64(live))
+	gauge("state_finished",
+		"Number of finished transactions that are still retained with full details.", float64(finished))
+	gauge("state_outcomes",
+		"Number of compact records, which hold only an id and an outcome. They are kept for older finished "+
+			"transactions and for runs that the cluster has barred from committing.", float64(outcomes))
+	gauge("state_needs_operator", "Number of transactions waiting for an operator to resolve them.", float64(manual))
 	for state, n := range registered {
-		gauge("registry_participants", "Participants in the registry, by state.", float64(n), "state", state.String())
+		gauge("registry_participants",
+			"Number of registered participants, by state: active, draining or removed.",
+			float64(n), "state", state.String())
 	}
 	for name, n := range unfinished {
-		gauge("participant_unfinished", "Unsettled branches of the participant, according to the replicated state.", float64(n), "participant", name)
+		gauge("participant_unfinished",
+			"Number of unsettled branches at the participant, according to this node's copy of the replicated "+
+				"state.", float64(n), "participant", name)
 	}
 }

@@ -124,7 +124,10 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	n.posts = promauto.With(n.metrics).NewCounterVec(
-		prometheus.CounterOpts{Name: "concordat_alert_notifications_total", Help: "POSTs to the alert webhook."}, []string{"result"})
+		prometheus.CounterOpts{
+			Name: "concordat_alert_notifications_total",
+			Help: "Number of POST requests to the alert webhook, by result: taken (accepted) or failed.",
+		}, []string{"result"})
 	for _, result := range alerting.Results {
 		n.posts.WithLabelValues(result)
 	}

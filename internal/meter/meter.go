@@ -23,7 +23,8 @@ type Calls struct{ *prometheus.CounterVec }
 // NewCalls returns an empty Calls.
 func NewCalls() *Calls {
 	return &Calls{CounterVec: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Namespace: "concordat", Name: "grpc_calls_total", Help: "Calls completed by the gRPC server, excluding streaming calls.",
+		Namespace: "concordat", Name: "grpc_calls_total",
+		Help: "Number of unary gRPC calls handled by this process, by method and status code.",
 	}, []string{"method", "code"})}
 }
 
@@ -41,12 +42,15 @@ func (c *Calls) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 // Process returns the collectors for build information, the Go runtime and the operating system process.
 func Process(version string) []prometheus.Collector {
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
-		Namespace: "concordat", Name: "build_info", Help: "Always 1; the labels give the versions of this program and of Go.",
+		Namespace: "concordat", Name: "build_info",
+		Help:        "Always 1. The labels give the Concordat version and the Go version it was built with.",
 		ConstLabels: prometheus.Labels{"version": version, "go": runtime.Version()},
 	})
 	build.Set(1)
 	evictions := prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Namespace: "concordat", Name: "evictions_total", Help: "Connections and incomplete requests dropped at a resource limit.",
+		Namespace: "concordat", Name: "evictions_total",
+		Help: "Number of connections and partially received requests dropped to make room for new ones when a " +
+			"resource limit was reached.",
 	}, func() float64 { return float64(limit.Evictions.Load()) })
 	return []prometheus.Collector{
 		build, evictions, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
@@ -60,10 +64,12 @@ func Credentials(c *auth.Credentials) []prometheus.Collector {
 	}
 	return []prometheus.Collector{
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "concordat_certificate_remaining_seconds", Help: "Time until the certificate of this process or its CA expires.",
+			Name: "concordat_certificate_remaining_seconds",
+			Help: "Time until this process's TLS certificate or its CA certificate expires, whichever comes first.",
 		}, func() float64 { return time.Until(c.Expires()).Seconds() }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "concordat_certificate_reload_failed", Help: "1 while the credentials file cannot be reloaded, otherwise 0.",
+			Name: "concordat_certificate_reload_failed",
+			Help: "1 if the last attempt to reload the TLS credentials file failed, otherwise 0.",
 		}, func() float64 {
 			if c.ReloadError() != nil {
 				return 1

@@ -110,7 +110,8 @@ func (e *lockTimeoutError) Unwrap() error { return e.cause }
 
 // newLockTable returns an empty table. The caller sets openSnapshot.
 func newLockTable() *lockTable {
-	opts := store.SecondsOpts("lock_wait_seconds", "Time that branches waited for a contended lock, whether or not it was granted.")
+	opts := store.SecondsOpts("lock_wait_seconds",
+		"Time that branches spent waiting for a lock in the key-value store, including unsuccessful waits.")
 	return &lockTable{keys: map[string]*lock{}, prepared: map[string]*lockOwner{}, waitSeconds: prometheus.NewHistogram(opts)}
 }
 

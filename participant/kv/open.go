@@ -40,7 +40,8 @@ func open(options Options) (*kvStore, error) {
 	if options.Work == nil {
 		options.Work = refusePayload
 	}
-	syncs := prometheus.NewHistogram(store.SecondsOpts("kv_sync_seconds", "Time to write and sync one batch of updates."))
+	syncs := prometheus.NewHistogram(store.SecondsOpts("kv_sync_seconds",
+		"Time taken to write one batch of updates to the agent's local store and sync it to disk."))
 	s := &kvStore{options: options, locks: newLockTable(), syncSeconds: syncs}
 	db, err := store.Open(options.Dir, store.Options{
 		Kind: kind, Name: options.Name, CheckValue: checkValue, Restore: s.restore,

@@ -60,7 +60,8 @@ func (s *kvStore) Close() error {
 // Collectors returns the store's metrics. The caller adds the participant label, as participant.Serve does.
 func (s *kvStore) Collectors() []prometheus.Collector {
 	locks := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Namespace: "concordat", Subsystem: "kv", Name: "locks", Help: "Locks held, one per branch and key.",
+		Namespace: "concordat", Subsystem: "kv", Name: "locks",
+		Help: "Number of locks held in the key-value store. A key locked by several branches counts once per branch.",
 	}, func() float64 { return float64(s.locks.size()) })
 	return append(s.Store.Collectors("kv"), s.locks.waitSeconds, s.syncSeconds, locks)
 }

@@ -85,10 +85,16 @@ func (m *manager) Collectors() []prometheus.Collector {
 			func() float64 { return float64(value()) })
 	}
 	return []prometheus.Collector{
-		counter("detached_total", "Prepared branches that the agent could settle only after waiting for their session to end.", m.detached.Load),
-		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
-			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
-		gauge("connections", "Connections in use by running branches.", func() int { return m.branches.Stats().OpenConnections }),
+		counter("detached_total",
+			"Number of times the agent had to ensure that a prepared branch was detached from its original "+
+				"database session, so that another session could settle it.", m.detached.Load),
+		counter("stranded_total",
+			"Number of commit attempts that found a branch still holding locks although the database showed it as "+
+				"neither prepared nor committed. A steady increase means that the database server has lost track of a "+
+				"branch and must be restarted.", m.stranded.Load),
+		gauge("connections",
+			"Number of open connections in the pool that the agent uses to execute branches.",
+			func() int { return m.branches.Stats().OpenConnections }),
 		&sqldb.CensusCollector{Database: m},
 	}
 }

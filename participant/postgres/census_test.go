@@ -53,19 +53,19 @@ func TestCensus(t *testing.T) {
 		t.Errorf("capacity %d, horizon %q", c.GetCapacity(), c.GetHorizon())
 	}
 	text := `
-# HELP concordat_database_blocked_sessions Database sessions blocked by a prepared transaction. In MariaDB and MySQL, reported only while exactly one transaction is prepared, because the server does not identify the blocker.
+# HELP concordat_database_blocked_sessions Number of database sessions blocked by a prepared transaction, by the transaction's owner. MySQL and MariaDB do not identify the blocking transaction, so on those servers the value is 0 unless exactly one transaction is prepared.
 # TYPE concordat_database_blocked_sessions gauge
 concordat_database_blocked_sessions{whose="foreign"} 0
 concordat_database_blocked_sessions{whose="other_cluster"} 0
 concordat_database_blocked_sessions{whose="other_participant"} 0
 concordat_database_blocked_sessions{whose="ours"} 1
-# HELP concordat_database_prepared Prepared transactions on the database server, by owner.
+# HELP concordat_database_prepared Number of prepared transactions on the database server, by owner.
 # TYPE concordat_database_prepared gauge
 concordat_database_prepared{whose="foreign"} 1
 concordat_database_prepared{whose="other_cluster"} 1
 concordat_database_prepared{whose="other_participant"} 0
 concordat_database_prepared{whose="ours"} 1
-# HELP concordat_database_up 1 if the database answered this scrape.
+# HELP concordat_database_up 1 if the agent's monitoring query to the database succeeded within 2 seconds during this scrape, otherwise 0.
 # TYPE concordat_database_up gauge
 concordat_database_up 1
 `

@@ -8,10 +8,15 @@ import (
 
 func (m *manager) initMetrics() {
 	m.calls = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Namespace: "concordat", Subsystem: "http", Name: "calls_total", Help: "Calls to the service, by result.",
+		Namespace: "concordat", Subsystem: "http", Name: "calls_total",
+		Help: "Number of requests from the agent to the TCC service, by operation (try, confirm or cancel) and " +
+			"response.",
 	}, []string{"op", "answer"})
-	m.callSeconds = prometheus.NewHistogramVec(store.SecondsOpts("http_call_seconds", "Duration of calls to the service, including failed ones."), []string{"op"})
-	m.syncSeconds = prometheus.NewHistogram(store.SecondsOpts("http_sync_seconds", "Time to write and sync one batch of the journal."))
+	m.callSeconds = prometheus.NewHistogramVec(store.SecondsOpts("http_call_seconds",
+		"Duration of the agent's requests to the TCC service, including failed requests, by operation: try, "+
+			"confirm or cancel."), []string{"op"})
+	m.syncSeconds = prometheus.NewHistogram(store.SecondsOpts("http_sync_seconds",
+		"Time taken to write one batch of updates to the agent's local store and sync it to disk."))
 	for _, name := range []string{callTry, callConfirm, callCancel} {
 		m.callSeconds.WithLabelValues(name)
 		for _, a := range []answer{ok, refused, unknown, unsent} {
@@ -24,7 +29,8 @@ func (m *manager) initMetrics() {
 func (m *manager) Collectors() []prometheus.Collector {
 	open := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: "concordat", Subsystem: "http", Name: "open_reservations",
-		Help: "TCC reservations that are waiting for the service's response to a try request, or that must still be cancelled.",
+		Help: "Number of TCC reservations that are waiting for the service to answer a try request, or that the " +
+			"agent has yet to cancel.",
 	}, func() float64 { return float64(m.openCount()) })
 	return append(m.Store.Collectors("http"), m.calls, m.callSeconds, m.syncSeconds, open)
 }

@@ -76,9 +76,16 @@ func New(d Deps) *Server {
 	auto := promauto.With(d.Metrics)
 	s := &Server{
 		Deps: d, started: time.Now(), peers: rpc.NewPool(d.Dial),
-		watchers:  limit.Quota{Capacity: maxWatchers, Of: "watches of this node"},
-		forwarded: auto.NewCounter(prometheus.CounterOpts{Name: "concordat_forwarded_total", Help: "Calls forwarded to the leader."}),
-		inquiries: auto.NewCounterVec(prometheus.CounterOpts{Name: "concordat_inquiries_total", Help: "Branches that participants asked about."}, []string{"answer"}),
+		watchers: limit.Quota{Capacity: maxWatchers, Of: "watches of this node"},
+		forwarded: auto.NewCounter(prometheus.CounterOpts{
+			Name: "concordat_forwarded_total",
+			Help: "Number of API requests that this node forwarded to the leader.",
+		}),
+		inquiries: auto.NewCounterVec(prometheus.CounterOpts{
+			Name: "concordat_inquiries_total",
+			Help: "Number of inquiries from participants about the outcome of a prepared branch, by this node's " +
+				"answer.",
+		}, []string{"answer"}),
 	}
 	s.scans = limit.NewThrottle(s.Since)
 	s.leader.forwarding, s.leader.end = context.WithCancel(context.Background())

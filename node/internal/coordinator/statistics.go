@@ -16,9 +16,13 @@ type GaugeFunc func(name, help string, value float64, labels ...string)
 // Gauges reports the gauges that are computed at scrape time.
 func (c *Coordinator) Gauges(gauge GaugeFunc) {
 	s := c.Statistics()
-	gauge("preparing", "At the leader: undecided transactions.", float64(s.Preparing))
-	gauge("in_doubt", "At the leader: transactions that are decided but not yet applied by every branch.", float64(s.InDoubt))
-	gauge("in_doubt_oldest_seconds", "At the leader: age of the oldest transaction that is decided but not yet applied by every branch.", s.InDoubtOldestSeconds)
+	gauge("preparing",
+		"Number of transactions that the leader has accepted but not yet decided. Leader only.", float64(s.Preparing))
+	gauge("in_doubt",
+		"Number of transactions that are decided but still have unsettled branches. Leader only.", float64(s.InDoubt))
+	gauge("in_doubt_oldest_seconds",
+		"Age of the oldest transaction that is decided but still has unsettled branches. Leader only.",
+		s.InDoubtOldestSeconds)
 	l := c.Leadership()
 	if l == nil {
 		return
@@ -30,9 +34,15 @@ func (c *Coordinator) Gauges(gauge GaugeFunc) {
 		if p.Down() != nil {
 			reachable = 0
 		}
-		gauge("participant_reachable", "At the leader: 1 if the participant is reachable, otherwise 0.", reachable, label...)
-		gauge("participant_undelivered", "At the leader: branches of the participant whose last call failed.", float64(p.Undelivered().Used()), label...)
-		gauge("participant_active", "At the leader: active transactions that involve the participant. --max-active-at-one limits this number.", float64(p.Active().Used()), label...)
+		gauge("participant_reachable",
+			"1 if the leader can reach the participant, otherwise 0. Leader only.", reachable, label...)
+		gauge("participant_undelivered",
+			"Number of branches for which the leader's most recent request to the participant failed. Leader "+
+				"only.", float64(p.Undelivered().Used()), label...)
+		gauge("participant_active",
+			"Number of unfinished transactions that involve this participant, excluding those waiting for any "+
+				"unreachable participant. Limited by --max-active-at-one. Leader only.",
+			float64(p.Active().Used()), label...)
 	}
 }
 

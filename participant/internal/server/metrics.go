@@ -41,22 +41,37 @@ func newMetrics(s *Server) *metrics {
 		})
 	}
 	m := &metrics{
-		all:           all,
-		votes:         counter("votes_total", "Votes cast, by kind and reason.", "vote", "reason"),
-		settlements:   counter("settlements_total", "Commits and rollbacks, by result.", "decision", "settled"),
-		retries:       counter("retries_total", "Resource manager calls retried after an error.", "step"),
-		inquiries:     counter("inquiries_total", "Inquiries about branches in doubt, by the cluster's answer.", "answer"),
-		notifications: counter("alert_notifications_total", "POSTs to the alert webhook.", "result"),
-		forgotten:     counter("forgotten_total", "Records of finished branches that were deleted because the cluster no longer needs them.").WithLabelValues(),
-		alerts:        add.NewGaugeVec(prometheus.GaugeOpts{Name: "alerts", Help: "Branches with an active alert."}, []string{"kind"}),
-		preparing:     seconds("prepare_seconds", "Time from receiving a Prepare request to voting, including lock waits and the sync."),
-		settling:      seconds("settle_seconds", "Time from receiving a Commit or Rollback request until its result is durable."),
+		all: all,
+		votes: counter("votes_total",
+			"Number of votes cast by the participant. The reason is set only for VOTE_ABORTED.", "vote", "reason"),
+		settlements: counter("settlements_total",
+			"Number of branch commits and rollbacks processed by the participant, by decision (commit or "+
+				"rollback) and result.", "decision", "settled"),
+		retries: counter("retries_total",
+			"Number of times the agent retried a failed operation on its database, store or TCC service, by step: "+
+				"prepare, commit or rollback.", "step"),
+		inquiries: counter("inquiries_total",
+			"Number of inquiries sent to the cluster about the outcome of a prepared branch, by answer.", "answer"),
+		notifications: counter("alert_notifications_total",
+			"Number of POST requests to the alert webhook, by result: taken (accepted) or failed.", "result"),
+		forgotten: counter("forgotten_total",
+			"Number of finished branches whose records the participant deleted because the cluster no longer "+
+				"needed them.").WithLabelValues(),
+		alerts: add.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "alerts",
+			Help: "Number of alerts firing on this participant, by alert name. An alert about branches counts once " +
+				"per affected transaction.",
+		}, []string{"kind"}),
+		preparing: seconds("prepare_seconds",
+			"Time taken to answer a prepare request with a vote, including waiting for locks and syncing to disk."),
+		settling: seconds("settle_seconds",
+			"Time taken to process a commit or rollback request and make the result durable."),
 	}
-	gauge("prepared", "Branches that are prepared and not settled.", func() float64 {
+	gauge("prepared", "Number of prepared branches that the participant has not yet settled.", func() float64 {
 		n, _ := s.oldest()
 		return float64(n)
 	})
-	gauge("oldest_prepared_seconds", "Age of the oldest prepared branch; 0 if there is none.", func() float64 {
+	gauge("oldest_prepared_seconds", "Age of the oldest prepared branch, or 0 if there is none.", func() float64 {
 		_, age := s.oldest()
 		return age.Seconds()
 	})

@@ -16,11 +16,22 @@ var (
 		pb.PreparedTransaction_OURS: "ours", pb.PreparedTransaction_OTHER_PARTICIPANT: "other_participant",
 		pb.PreparedTransaction_OTHER_CLUSTER: "other_cluster", pb.PreparedTransaction_FOREIGN: "foreign",
 	}
-	describePrepared = prometheus.NewDesc("concordat_database_prepared", "Prepared transactions on the database server, by owner.", []string{"whose"}, nil)
-	describeOldest   = prometheus.NewDesc("concordat_database_prepared_oldest_seconds", "Age of the oldest prepared transaction; 0 if there is none.", []string{"whose"}, nil)
-	describeBlocked  = prometheus.NewDesc("concordat_database_blocked_sessions", "Database sessions blocked by a prepared transaction. In MariaDB and MySQL, reported only while exactly one transaction is prepared, because the server does not identify the blocker.", []string{"whose"}, nil)
-	describeCapacity = prometheus.NewDesc("concordat_database_prepared_capacity", "How many transactions can be prepared at the same time.", nil, nil)
-	describeUp       = prometheus.NewDesc("concordat_database_up", "1 if the database answered this scrape.", nil, nil)
+	describePrepared = prometheus.NewDesc("concordat_database_prepared",
+		"Number of prepared transactions on the database server, by owner.", []string{"whose"}, nil)
+	describeOldest = prometheus.NewDesc("concordat_database_prepared_oldest_seconds",
+		"Age of the oldest prepared transaction on the database server, by owner, or 0 if there is none. For "+
+			"MySQL and MariaDB, the age is measured from when the agent first saw the transaction.",
+		[]string{"whose"}, nil)
+	describeBlocked = prometheus.NewDesc("concordat_database_blocked_sessions",
+		"Number of database sessions blocked by a prepared transaction, by the transaction's owner. MySQL and "+
+			"MariaDB do not identify the blocking transaction, so on those servers the value is 0 unless exactly "+
+			"one transaction is prepared.", []string{"whose"}, nil)
+	describeCapacity = prometheus.NewDesc("concordat_database_prepared_capacity",
+		"Maximum number of prepared transactions that the database server allows (max_prepared_transactions). "+
+			"PostgreSQL only.", nil, nil)
+	describeUp = prometheus.NewDesc("concordat_database_up",
+		"1 if the agent's monitoring query to the database succeeded within 2 seconds during this scrape, "+
+			"otherwise 0.", nil, nil)
 )
 
 // scrapeTimeout is how long a scrape waits for the census. The other metrics of the process wait with it.

@@ -185,11 +185,13 @@ func (s *Store) Collectors(subsystem string) []prometheus.Collector {
 		return prometheus.CounterOpts{Namespace: "concordat", Subsystem: subsystem, Name: name, Help: help}
 	}
 	return []prometheus.Collector{
-		prometheus.NewCounterFunc(opts("writes_total", "Durable updates of the store, such as votes and acknowledgements."),
+		prometheus.NewCounterFunc(opts("writes_total",
+			"Number of durable updates to the agent's local store, such as recording a vote or a commit."),
 			func() float64 { return float64(s.Writes.Load()) }),
-		prometheus.NewCounterFunc(opts("syncs_total", "Disk syncs of the store; each covers a batch of updates."),
+		prometheus.NewCounterFunc(opts("syncs_total",
+			"Number of times the agent synced its local store to disk. Each sync covers a batch of updates."),
 			func() float64 { return float64(s.Syncs.Load()) }),
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts("file_bytes", "Size of the store on disk.")),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts("file_bytes", "Size of the agent's local store on disk.")),
 			func() float64 { return float64(s.Bytes()) }),
 	}
 }

@@ -62,35 +62,40 @@ func New(registry prometheus.Registerer) *Leader {
 		}, []string{label})
 	}
 	m := &Leader{
-		Transactions: counters("transactions_total", "Transactions decided by this node as leader. The reason is set only for ABORT.", "outcome", "reason"),
-		Decided:      seconds("transaction_duration_seconds", "Time from Submit at the leader until the decision is applied.", "outcome"),
-		Completed:    seconds("transaction_completed_seconds", "Time from Submit at the leader until every branch has applied the decision.", "outcome"),
-		Phases: seconds("phase_duration_seconds", "Duration of each transaction phase at the leader: 'begin' ends when the first log entry is applied, "+
-			"'prepare' when the votes determine the outcome, 'decide' when the decision is applied, and 'complete' when every branch has acknowledged it.", "phase"),
-		Votes:      counters("votes_total", "Votes received from participants.", "participant", "vote"),
-		Retries:    counters("branch_retries_total", "Failed calls to branches. Each is retried.", "participant", "op"),
-		Heuristics: counters("heuristic_total", "Branches found committed or rolled back by hand.", "participant", "settled"),
+		Transactions: counters("transactions_total",
+			"Number of transactions that this node decided as leader, by outcome: COMMIT or ABORT. The reason label is set only for ABORT.", "outcome", "reason"),
+		Decided: seconds("transaction_duration_seconds",
+			"Time from when the leader receives a request to commit a transaction until the decision is replicated and applied to the leader's state.", "outcome"),
+		Completed: seconds("transaction_completed_seconds", "Time from when the leader receives a request to commit a transaction until every branch is settled.", "outcome"),
+		Phases:    seconds("phase_duration_seconds", "Duration of each transaction phase on the leader: begin, prepare, decide or complete.", "phase"),
+		Votes:     counters("votes_total", "Number of votes that this node received from the participant while it was leader.", "participant", "vote"),
+		Retries: counters("branch_retries_total",
+			"Number of requests from the leader to the participant that failed and were scheduled for retry, by operation: prepare, commit or rollback.", "participant", "op"),
+		Heuristics: counters("heuristic_total", "Number of branches that participants reported as lost, or as committed or rolled back outside Concordat.", "participant", "settled"),
 		Rejected: counters("admission_rejected_total",
-			"Rejected commit requests. Reasons: load (the leader is at capacity), participant (too many branches are waiting for one participant), disk (free space below the reserve).", "reason"),
-		Applications: counters("application_branches_total", "Branches prepared by applications, in transactions that this node decided as leader.", "participant"),
+			"Number of new transactions that the leader rejected, by reason: load (a quota is exhausted), participant (a participant has too many branches "+
+				"waiting for a retry or an operator) or disk (free space is below --disk-reserve).", "reason"),
+		Applications: counters("application_branches_total",
+			"Number of branches prepared by applications rather than agents. The leader counts them when it decides their transaction.", "participant"),
 		Unlisted: counters("unlisted_branches_total",
-			"Prepared branches rolled back on this leader's instruction, because the caller committed without listing their receipts. "+
-				"The cause is a failed call or a copied transaction header.", "participant"),
+			"Number of prepared branches rolled back because the caller committed without their receipts. A receipt goes missing when a call to a service fails, "+
+				"or when the Concordat-Transaction header is copied to a request that the caller does not track.", "participant"),
 		Refusals: counters("runs_refused_total",
-			"Requests by this node, as leader, to record in the Raft log that a run can never commit. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
-		Pauses: counters("pauses_total", "Requests to pause commits that this node handled as leader. Results: resumed, refused (before it held commits back), "+
-			"expired (at its limit), failed.", "result"),
-		Paused:         seconds("pause_duration_seconds", "How long each pause delayed commits.", "result"),
-		PointAt:        gauge("restore_point_timestamp_seconds", "Unix time of the last restore point that this node has created as leader, or 0."),
-		Restarts:       counter("restarts_total", "Transaction restarts caused by lock conflicts."),
-		Leaderships:    counter("leaderships_total", "Times this node has become leader since it started."),
+			"Number of times the leader logged a refusal, which prevents a run from committing later. The cause is released (the caller abandoned the run) or "+
+				"timed_out (a branch was prepared, but the caller did not request a commit in time).", "cause"),
+		Pauses:         counters("pauses_total", "Number of requests to pause commits for a consistent snapshot or restore point, by result.", "result"),
+		Paused:         seconds("pause_duration_seconds", "Time for which each pause held back commits, by result.", "result"),
+		PointAt:        gauge("restore_point_timestamp_seconds", "Unix time at which this node last created a restore point, or 0 if it has created none since startup."),
+		Restarts:       counter("restarts_total", "Number of times the leader restarted a submitted transaction after a lock conflict."),
+		Leaderships:    counter("leaderships_total", "Number of times this node has become leader."),
 		Leading:        gauge("leader", "1 if this node is the leader and ready to serve, otherwise 0."),
 		EstablishedAt:  gauge("leader_established_timestamp_seconds", "Unix time at which this node last became ready to serve as leader."),
-		Resumed:        gauge("resumed_transactions", "Unfinished transactions that this node resumed when it last became leader."),
-		ResumedOpen:    gauge("resumed_transactions_open", "Resumed transactions that are still unfinished."),
-		ResumedSettled: gauge("resumed_settled_seconds", "Time that this node took to finish the inherited transactions when it last became leader."),
+		Resumed:        gauge("resumed_transactions", "Number of unfinished transactions that this node inherited when it last became leader."),
+		ResumedOpen:    gauge("resumed_transactions_open", "Number of transactions that this node inherited when it last became leader and has not yet finished."),
+		ResumedSettled: gauge("resumed_settled_seconds", "Time that this node took to finish the transactions it inherited when it last became leader. Updated as each one finishes."),
 		IDsShort: gauge("id_protection_shortened_seconds",
-			"At the leader: how far the actual retention of transaction ids falls short of --retention. Ids expire early when their number exceeds --retention-outcomes."),
+			"Time by which the retention of transaction ids falls short of --retention. The cluster keeps ids to detect duplicate submissions, but drops them "+
+				"early when --retention-outcomes is exceeded. Leader only."),
 	}
 	startAtZero(m.Decided.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
 	startAtZero(m.Completed.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
