@@ -47,8 +47,16 @@ else
 	for pid in $(</sys/fs/cgroup/cgroup.procs); do echo $pid >/sys/fs/cgroup/init/cgroup.procs || true; done 2>/dev/null
 fi
 
+checkout=$(realpath ../..)
 for path in /run /var/lib /var/log /var/tmp /dev/shm; do mount -t tmpfs tmpfs $path; done
 export TMPDIR=/var/tmp
+
+# These mounts hide a checkout in a place such as /var/lib/jenkins. It is still reachable from the working directory.
+if [[ ! -d $checkout ]]; then
+	mkdir -p "$checkout"
+	mount --no-canonicalize --bind ../.. "$checkout"
+	cd "$checkout/test/deploy"
+fi
 
 # Only the settings of the network belong to a namespace. The kubelet insists on these others, so it is shown plain files.
 mount --bind /proc/sys /proc/sys
