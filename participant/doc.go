@@ -10,7 +10,7 @@
 //
 // # Embedding a participant
 //
-// The module is not published yet. Add it to yours from a clone of the repository, and run 'go mod tidy' once your
+// The module is not published yet. Add it to your project from a clone of the repository, and run 'go mod tidy' once your
 // code imports it:
 //
 //	go mod edit -replace github.com/concordat-tx/concordat=CLONE

@@ -82,8 +82,8 @@ func (in *IncomingRequest) Matched(pattern string) {
 // Withdraw rolls back the work that Finish prepared or held. It is for frameworks that reveal a handler's error only
 // after Finish. Send the answer that Withdraw returns; the answer from Finish must never be sent.
 //
-// Pass the response's actual status. A status below 400 would hide the rollback from the caller, so in that case
-// Withdraw fails the whole run, unless the request had nothing to commit.
+// Pass the response's actual status. If that status is below 400, the caller would assume that the work will commit.
+// Withdraw then fails the whole run, unless the request had nothing to commit.
 func (in *IncomingRequest) Withdraw(status int) Answer {
 	return Answer(in.incoming.Withdraw(status))
 }
@@ -138,9 +138,11 @@ type Call struct {
 	CrossOrigin bool
 }
 
-// RegisterClient records that the application has wrapped a client. Call it when you create an adapter. A service that
-// has wrapped neither a pool nor a client is considered misconfigured, because its work could commit outside the
-// transaction. It fails any transactional request whose method or route suggests a write.
+// RegisterClient records that the application has wrapped a client. Call it when you create an adapter.
+//
+// The library uses this information to detect a misconfigured service. If a service has wrapped neither a pool nor a
+// client, its writes could commit outside the transaction. In such a service, the library therefore fails transactional
+// requests that are likely to write: POST, PUT, PATCH and DELETE requests, and any request to a [Require] route.
 //
 // The adapter API is unstable and may change in any release.
 func RegisterClient() { request.HasWrapped.Store(true) }
@@ -187,12 +189,13 @@ func (c Call) Do(ctx context.Context) error {
 // Undelivered reports that the application received an error after [Call.Do] had accepted the response, for example
 // because the body was truncated. Pass that response's [Reply.Receipts] and a non-nil cause.
 //
-// The application now believes that the call failed, so the call's writes must not commit. This includes writes by
-// earlier requests in the same redirect chain. If there are any such writes, the calling handler or transaction
-// function fails with [ErrRollbackOnly], even if it reports success.
+// The application now believes that the call failed, so the call's writes must not commit. The same applies to earlier
+// requests in its redirect chain. If any of these requests wrote data, the calling handler or transaction function
+// fails with [ErrRollbackOnly], even if it reports success.
 //
-// An adapter that cannot tell whether its client will follow a redirect may report the redirect as undelivered. A later
-// call that lists the same receipts in [Call.Redirects] cancels that report.
+// The application also receives an error if its HTTP client refuses to follow a redirect. If your adapter cannot tell
+// whether the client will follow a redirect, you can assume that it will not, and call Undelivered. If the client then
+// does follow it, pass the same receipts in the next call's [Call.Redirects]. This cancels the effect of Undelivered.
 func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
 	c.internal().Undelivered(ctx, receipts, cause)
 }

@@ -18,10 +18,12 @@ type DBOption func(*branch.Pool)
 // Use this option while migrating an existing application. The pool uses the standard logger to warn once about each
 // call site that a strict pool would reject. Remove the option when you have fixed those call sites.
 //
-// A lenient pool still rejects these statements on the goroutine where [Service.Middleware] or [Client.Transaction]
-// began the transaction's work. On other goroutines, they commit outside the transaction and are only logged.
-// This affects the entire handler if an inner middleware runs it on a new goroutine, as [net/http.TimeoutHandler] does,
-// so install such middleware outside Service.Middleware.
+// A lenient pool still rejects such a statement if it can tell that the current goroutine is in a run. It can tell this
+// only for the goroutine on which [Service.Middleware] calls the handler, or [Client.Transaction] calls your function.
+// On any other goroutine, the statement is logged and commits outside the transaction.
+//
+// Some middleware, such as [net/http.TimeoutHandler], moves the entire handler to a new goroutine, which defeats this
+// check. Install such middleware outside Service.Middleware.
 func Lenient() DBOption { return func(p *branch.Pool) { p.Lenient = true } }
 
 // TenantFrom declares that the pool's connector or hooks select a tenant, schema or database from the context. The
@@ -42,8 +44,8 @@ func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Par
 //
 // The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
 // WrapDB panics if it recognizes the driver of another database, such as SQLite, unless a test has called
-// [NewTestClient]. Other unsupported drivers, including those whose error codes cannot be read, are rejected on their
-// first use in a run.
+// [NewTestClient]. Other unsupported drivers, including those whose error codes the library cannot read, are rejected
+// on their first use in a run.
 //
 // Unless you pass [Lenient], the pool is strict: a statement with an unrelated context, such as context.Background,
 // fails with [ErrNoTransaction] instead of committing outside the transaction. A strict pool accepts contexts from a
@@ -52,9 +54,9 @@ func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Par
 // request's. Ping, Prepare and SELECT VERSION() are always allowed, and migrations can keep using db directly.
 //
 // Inside a run, a request's statements share one connection and one database transaction, and execute one at a time.
-// BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while earlier rows
-// are still open, those rows are buffered in memory. If a statement's context is cancelled during execution, most
-// drivers close the connection, and the request cannot commit.
+// BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while an earlier
+// result set is still open, that result set's rows are buffered in memory. If a statement's context is cancelled during
+// execution, most drivers close the connection, and the request cannot commit.
 //
 // The real connections still belong to db, so call Stats, SetMaxOpenConns and the other limit setters on db. Limits on
 // the returned pool do not apply to the real connections, and cause a warning if they are detected. Use [Raw] instead

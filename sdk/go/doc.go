@@ -4,10 +4,10 @@
 // Only HTTP and unary gRPC calls carry a transaction. Work requested through any other transport, such as a message
 // queue, commits on its own, even if the caller rolls back.
 //
-// # Start
+// # Getting started
 //
 // The repository has a tutorial, docs/start/go.md. The module is not published yet.
-// Add it to yours from a clone of the repository:
+// To use it, clone the repository and run these commands in your project, replacing CLONE with the clone's path:
 //
 //	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
 //	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.1.0
@@ -91,9 +91,9 @@
 //	}, concordat.WithHold())
 //
 // This open transaction is called a hold. You also need a hold if you read in one call and write in the next, because
-// only then can the database prevent a lost update. This applies even if the first call fails, as when you send a POST
-// because a GET returned 404. The service rolls back the failed call's writes, but keeps the snapshot for the next
-// call.
+// only then can the database prevent a lost update. This applies even if the first call fails. For example, a GET may
+// return 404, after which you send a POST to create the missing row. The service rolls back a failed call's writes, but
+// keeps its snapshot for the next call.
 //
 // To support holds, a service needs a [ServiceConfig.Name]. It does not need sticky sessions, because a call is resent
 // until it reaches the replica that owns the hold. The caller ends the hold with an OPTIONS request, which must reach
@@ -124,30 +124,35 @@
 //
 // Your code can still call BeginTx, Commit and Rollback. Inside a run, such a local transaction becomes a savepoint,
 // because its work must stay open until the global commit. Rollback works as before. So does SET LOCAL, because the
-// library recognizes it in the SQL text and reverts the setting when the local transaction ends. The library cannot see
-// a change made inside one of your PostgreSQL functions, so in that case declare the setting and its scope as shown in
-// docs/guides/postgres.md.
+// library recognizes it in the SQL text and reverts the setting when the local transaction ends. However, the library
+// cannot see the SQL inside your PostgreSQL functions. If a function changes a setting, declare that setting as shown
+// in docs/guides/postgres.md.
 //
-// All local transactions in a request share one connection. Once one of them has written, statements on other
-// goroutines wait for it to end, as they would for a lock. After the run's lock timeout, a waiting write fails with
-// [ErrConflict], while a waiting query proceeds. That query sees the open transaction's uncommitted writes, as does any
-// query on the transaction's own goroutine.
+// All local transactions in a request share one connection. While one of them has uncommitted writes, statements
+// outside that local transaction are handled as follows:
+//
+//   - A write on another goroutine waits for the local transaction to end. If the run's lock timeout expires first, the
+//     write fails with [ErrConflict].
+//   - A query on another goroutine also waits. If the timeout expires, the query runs anyway and sees the uncommitted
+//     writes.
+//   - A query on the same goroutine runs immediately and sees the uncommitted writes.
 //
 // In PostgreSQL, each write outside a local transaction also gets a savepoint, so that an error in it does not abort
 // the request's database transaction. Too many savepoints slow down other sessions, so the library logs a warning when
 // the count reaches 64. If you write in a loop, wrap the loop in one local transaction.
 //
-// Savepoints cannot emulate everything. The following fail the run with [ErrRollbackOnly] and an explanation:
+// Savepoints cannot emulate everything. These operations fail the run with [ErrRollbackOnly] and an explanation:
 //
-//   - Writing with db.ExecContext or a second transaction while the goroutine's first transaction has uncommitted
-//     writes.
-//   - Reading and then writing in one transaction, if another transaction wrote in between and the isolation level
-//     forbids lost updates.
-//   - Rolling back writes that another transaction may have read.
-//   - Rolling back after calling a service that wrote, because the service's work would still commit.
+//   - Writing in a local transaction, leaving it open, and then writing outside it on the same goroutine. This applies
+//     whether the second write uses db.ExecContext or another local transaction.
+//   - Risking a lost update at an isolation level that forbids it. This happens when local transaction A reads, local
+//     transaction B writes, and then A writes.
+//   - Rolling back writes that another local transaction may have read.
+//   - Calling a service inside a local transaction and then rolling that transaction back, if the service wrote data.
+//     The service's writes would still commit.
 //   - Requesting a stricter isolation level after the first statement (see [Route] and [WithIsolation]).
-//   - In MariaDB and MySQL, starting a transaction after the request has read data, because the transaction would
-//     inherit that read's snapshot. Declaring an isolation level lifts this restriction.
+//   - In MariaDB and MySQL, starting a local transaction after the request has read data, because it would inherit that
+//     read's snapshot. Declaring an isolation level lifts this restriction.
 //   - Using GET_LOCK, NOTIFY, or a pg_advisory_lock that the request does not release.
 //
 // # Tenants
@@ -204,7 +209,7 @@
 //	go-sql-driver/mysql  1.10     WrapDB
 //	OpenTelemetry        1.45     the module concordatotel
 //
-// The adapter modules are in subdirectories of this module; add them to go.mod as shown in the Start section. With gin
+// The adapter modules are in subdirectories of this module; add them to go.mod as shown in "Getting started". With gin
 // or Echo, you must install the adapter's ReportErrors middleware so that the library can see handler errors. Without
 // it, no transactional request can commit. With gin, pass c.Request.Context() rather than c to statements. Echo 5 and
 // Fiber are not supported.
@@ -216,14 +221,14 @@
 //
 // The library does not patch other packages. Where Go offers no suitable API, it relies on these heuristics:
 //
-//   - It identifies a goroutine by the number in the first line of its stack trace. It uses this number to keep a
-//     statement from waiting for its own goroutine's local transaction, and to match callbacks to local transactions.
-//     The number also reveals when a handler omits its context from a service call, or from a statement on a [Lenient]
-//     pool.
+//   - It identifies a goroutine by the id in the first line of its stack trace. The id is used to match callbacks to
+//     local transactions, and to keep a goroutine from waiting for its own local transaction.
+//   - It remembers which goroutine is running each handler. If that goroutine calls a service or uses a [Lenient] pool
+//     without the request's context, the library can then report the mistake.
 //   - A [Lenient] pool identifies a call site by the stack frames that belong to the main module.
-//   - To detect a missing ReportErrors, the library searches the call stack for gin and Echo, and refuses to commit if
-//     it finds either without its adapter. It also recognizes Echo's response type by its methods, but only to choose
-//     which error to report.
+//   - To detect that the ReportErrors middleware is missing, the library searches the call stack for gin and Echo, and
+//     refuses to commit if it finds either without its adapter. It also recognizes Echo's response type by its methods,
+//     but only to choose which error to report.
 //   - The gin adapter recognizes gin's recovery middleware by name. If that middleware is installed after ReportErrors,
 //     it would hide panics from the adapter, so transactional requests cannot commit.
 //   - A service may write data and then respond with a redirect. If the HTTP client rejects the redirect, the

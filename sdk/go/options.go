@@ -29,7 +29,11 @@ func WithID(id string) Option {
 func WithTimeout(d time.Duration) Option { return func(o *caller.Options) { o.Timeout = d } }
 
 // WithMaxRetries limits the number of retries after a conflict. Zero disables retries. By default, the transaction
-// retries until its deadline. A run that cannot be retried waits longer for locks: 25% to 50% of its timeout.
+// retries until its deadline.
+//
+// A run normally waits about a second for a lock. When no retries remain, a lock timeout would fail the whole
+// transaction. The last run therefore uses a different lock timeout: between 25% and 50% of the run's timeout, or 2.5
+// to 5 s by default.
 func WithMaxRetries(n int) Option { return func(o *caller.Options) { o.MaxRetries = n } }
 
 // WithName names this kind of transaction in 'concordat tx list', the console and traces. Do not include user data.
@@ -44,12 +48,16 @@ func WithName(name string) Option { return func(o *caller.Options) { o.Name = na
 // [Route].
 //
 // [sql.LevelSerializable] makes the transaction serializable across all its databases, with respect to other
-// serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and retries,
-// and rely on what the function read only after Transaction has succeeded.
+// serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and retries.
 //
-// A serializable transaction needs [WithHold] to continue after a failed call, or to reach one database in two calls.
-// [AddBranch], [Independent] and read replicas fail with [ErrRollbackOnly], as does a nested Transaction that requests
-// this level when the outer transaction is not serializable. See docs/guides/isolation.md for the guarantees.
+// While the function is running, it may still read inconsistent data, such as a debit without the matching credit. Such
+// a run cannot commit. Do not trust the values you read until Transaction has succeeded.
+//
+// A serializable transaction needs [WithHold] to continue after a failed call, or to use the same database in two
+// calls. It cannot use [AddBranch], [Independent] or read replicas, all of which fail with [ErrRollbackOnly].
+//
+// A nested Transaction can request this level only if the outer transaction is serializable. Otherwise it fails with
+// ErrRollbackOnly. See docs/guides/isolation.md for the guarantees.
 func WithIsolation(level sql.IsolationLevel) Option {
 	return func(o *caller.Options) { o.Isolation = branch.LevelName(level) }
 }

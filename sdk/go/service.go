@@ -34,8 +34,8 @@ type Route struct {
 	//
 	// Only a SERIALIZABLE route can join a serializable transaction; see [WithIsolation]. Requests outside a
 	// transaction keep their usual level. PostgreSQL detects serialization conflicts only among SERIALIZABLE
-	// transactions, so before you declare that level there, switch all code that writes to the route's tables to
-	// SERIALIZABLE.
+	// transactions. If the route uses PostgreSQL, first switch all code that writes to its tables to SERIALIZABLE, and
+	// only then declare that level here.
 	Isolation sql.IsolationLevel
 	// MaxTimeout caps the run's timeout. The handler must return and the caller must commit within this time, or the
 	// work is rolled back. In contrast, a context deadline limits only the handler.

@@ -45,8 +45,8 @@ var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cann
 //
 // The interceptors fail a call with:
 //
-//   - ABORTED if the handler reported success despite a conflict, or despite an attempt to open a second branch in a
-//     database that the run has already used.
+//   - ABORTED if the handler reported success despite a conflict. The same code is used if the handler reported success
+//     after trying to open a second branch in a database that the run has already used.
 //   - INTERNAL if the handler succeeded, but its work cannot commit for another reason.
 //   - PERMISSION_DENIED if the service refuses the transaction.
 //   - INVALID_ARGUMENT if the route requires a transaction and the call carries none.

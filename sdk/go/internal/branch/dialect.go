@@ -32,7 +32,8 @@ type Dialect struct {
 	ErrorAborts bool
 	// RollbackReleasesLocks reports whether rolling back to a savepoint releases the row locks taken since then.
 	RollbackReleasesLocks bool
-	// RollbackUndoesSettings reports whether all session changes are named settings that a rollback reverts.
+	// RollbackUndoesSettings reports whether a rollback reverts changes to the session. This is true in PostgreSQL,
+	// where each such change modifies a named setting, such as search_path.
 	RollbackUndoesSettings bool
 	// SharesSnapshot reports whether, at the default level of REPEATABLE READ, the first nonlocking read establishes
 	// the snapshot for the whole branch.
@@ -73,8 +74,8 @@ type SettingRoutines interface {
 	// Keep records that a statement changed these settings at session level, so that Restore does not revert them.
 	Keep(session []string) string
 	// Restore reverts a local transaction's settings. If one of the application's stored functions changed a setting,
-	// the library cannot tell whether the change should outlast the transaction. The SQL then fails, unless the scope
-	// of such changes (transaction or session) has been declared in advance.
+	// the library cannot tell whether the change was meant for the transaction or for the whole session. That scope
+	// must be declared in advance; otherwise the returned SQL fails.
 	Restore() string
 	// EndSharedReads is used instead of Restore after consecutive autocommit queries have shared one savepoint. It
 	// fails if any of them changed a setting, because the change could have leaked into the queries that followed.
@@ -91,7 +92,8 @@ type SettingRoutines interface {
 // LockRoutines generates the SQL that makes the application's session locks last until the global commit.
 type LockRoutines interface {
 	// Keep returns a query that acquires each of the session's locks again, so that the locks remain held after the
-	// application releases them. The query returns the kept locks, and takes its previous result as a parameter.
+	// application releases them. The query returns a list of these locks. Pass that list as the parameter the next time
+	// you run the query.
 	Keep() string
 	// Transfer converts the locks returned by the Keep query from session-level to transaction-level locks.
 	Transfer(kept string) string
@@ -120,10 +122,12 @@ type protocol interface {
 	// outcome looks up what became of a prepared branch. It returns "prepared", "committed", "absent" (rolled back),
 	// "expired" (too late to tell, since the marker may have been deleted) or "unknown" (ask again).
 	outcome(ctx context.Context, conn Conn) (string, error)
-	// protectedReads returns the database's participant names, joined by "+", if the given isolation level prevents
-	// lost updates there, and "" otherwise. level is an SQL literal, or NULL for the session's default. That protection
-	// ends with the branch, so the library uses the result to stop the run from writing to the same database in another
-	// branch; see reads.go.
+	// protectedReads checks whether an isolation level prevents lost updates in this database. If it does, the result
+	// is the database's participant names, joined by "+". Otherwise the result is "". The level argument is an SQL
+	// literal, or NULL for the session's default.
+	//
+	// The database can prevent a lost update only if the read and the write are in the same branch. The library
+	// therefore uses the result to stop the run from writing to this database in another branch; see reads.go.
 	protectedReads(ctx context.Context, level string) (string, error)
 
 	// restoreVariables resets user variables between calls. beforeRead and hasWritten detect writes that are not

@@ -1,9 +1,9 @@
 package branch
 
 // Without a hold, two service calls that use the same database run in separate database transactions. If the first call
-// wrote, Concordat rejects the second. If the first call only read, its branch has already ended, and the second
-// call could cause a lost update at any isolation level: for example, one call reads a balance of 10, another
-// transaction changes it to 20, and the next call overwrites it with 11.
+// wrote, Concordat rejects the second. If the first call only read, its branch ends when the call returns. The second
+// call could then cause a lost update at any isolation level. For example, the first call reads a balance of 10,
+// another transaction changes it to 20, and the second call overwrites it with 11.
 //
 // A read is called protected if its isolation level promises to prevent lost updates. A service reports such reads to
 // its caller, so that a later write to the same database fails instead of breaking that promise.
@@ -17,8 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// ProtectedReads lists the participants in which a request, or a service that it called, made protected reads and then
-// ended the branch. It is safe for concurrent use.
+// ProtectedReads lists the participants in which a branch made protected reads and has since ended. It covers both the
+// request's own branches and those of the services that the request called. It is safe for concurrent use.
 type ProtectedReads struct {
 	// WriteMayFollow reports whether the request's caller can still base a write on what the request has read.
 	WriteMayFollow func() bool
@@ -54,9 +54,11 @@ func (r *ProtectedReads) Failure() *wire.Failure {
 	return wire.HoldLost("a call failed, and a downstream service did not report what it had read", nil)
 }
 
-// mustReportReads reports whether the branch's reads may need protection. They do not if the isolation level allows
-// lost updates anyway, if the application accepted that risk by declaring the branch independent, or if the run will
-// not write again.
+// mustReportReads reports whether the branch's reads may need protection. It returns false in these cases:
+//
+//   - The isolation level allows lost updates anyway.
+//   - The application accepted that risk by declaring the branch independent.
+//   - The run will not write again.
 func (b *Branch) mustReportReads() bool {
 	weakLevel := b.isolation == "READ COMMITTED" || b.isolation == "READ UNCOMMITTED"
 	return !weakLevel && !b.independent && b.scope.Reads.WriteMayFollow()

@@ -120,7 +120,7 @@ func (b *Branch) AwaitOutcome() (committed, known bool) {
 		case "committed":
 			return true, true
 		case "absent":
-			// A missing marker proves a rollback only if it is too early for the marker to have been deleted.
+			// Old markers are deleted, so a missing marker proves a rollback only until the deadline.
 			return false, time.Now().Before(forgotten)
 		case "expired":
 			// According to the database's clock, the marker is old enough to have been deleted. This can happen before

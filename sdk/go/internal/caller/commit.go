@@ -107,8 +107,9 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	// The rejection may be due to an outdated status, so fetch a new one for the next run.
 	t.cluster.Refresh(st)
 	if t.ChosenID && !t.submitted {
-		// Another caller may have committed a transaction with this id. Check now: if no retry follows, the application
-		// would otherwise see only a conflict and assume that nothing had committed.
+		// Another caller may have committed a transaction with this id. The next run would detect that, but this run
+		// may be the last, so check now. Otherwise the application might see only a conflict, and wrongly assume that
+		// nothing had committed.
 		r.Close()
 		if used := t.cluster.CheckID(ctx, st, t.ID); used != nil {
 			return result, false, used
@@ -137,8 +138,8 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
 
 	// Include the run id if the run may have prepared any branches (Exposed). Also include it if the application passed
-	// WithID to Client.Transaction. Two callers could then submit the same transaction id and payloads, and only the
-	// run id would let the cluster tell them apart.
+	// WithID to Client.Transaction. With WithID, two callers can submit the same transaction id and payloads, and the
+	// cluster needs the run id to tell them apart.
 	if sum.Exposed || t.ChosenID && !t.submitted {
 		body.Run = r.Run
 		body.Held = t.Hold
@@ -163,8 +164,8 @@ func (t *transaction) complete(ctx context.Context, st *cluster.Status, r *reque
 		}
 	}
 	if !ownCommitted {
-		// We could not commit our own branches, so the agents will. A Submit does not wait for the branches in
-		// OwnReceipts, so move ours to Receipts to make the repeated Submit below wait for them.
+		// We could not commit our own branches, so the agents will. To wait for the agents, we repeat the Submit below.
+		// A Submit does not wait for the branches in OwnReceipts, so move ours to Receipts first.
 		resp.Pending = append(resp.Pending, wire.Participants(body.OwnReceipts)...)
 		body.Receipts = slices.Concat(body.Receipts, body.OwnReceipts)
 		body.OwnReceipts = nil

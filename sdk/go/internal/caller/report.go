@@ -51,8 +51,8 @@ func classify(ctx context.Context, r *request.Request, own error) string {
 
 func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Canceled) }
 
-// noteFailure records why a run was rolled back before its Submit. Setting unlogged makes reportRollback send the
-// report to the node that st describes, unless a later run reaches the cluster's log.
+// noteFailure records why a run was rolled back before its Submit. When the transaction ends, reportRollback sends this
+// information to the node that st describes. It sends nothing if the cluster has logged a later run by then.
 func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure string) {
 	t.unlogged = st
 	t.lastFailure = cluster.FailureReport{Failure: failure}

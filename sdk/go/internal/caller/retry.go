@@ -91,9 +91,10 @@ func interrupted(err error) bool {
 	return !slices.ContainsFunc([]error{wire.ErrUnknownOutcome, wire.ErrAlreadyCommitted, wire.ErrAborted, wire.ErrMissingReceipt}, func(kind error) bool { return errors.Is(err, kind) })
 }
 
-// looksRepeated reports whether a service found that the run had already used its database (ErrSecondCall), although
-// the caller knows of no earlier call to that database. In that case, a proxy probably sent the call twice, and a retry
-// may succeed.
+// looksRepeated reports whether a proxy seems to have sent a call twice, in which case a retry may succeed.
+//
+// A service returns ErrSecondCall when it finds that the run has already used its database. If the caller knows of no
+// earlier call to that database, the service probably received two copies of the same call.
 func looksRepeated(failure *wire.Failure, r *request.Request) bool {
 	known := slices.Concat(wire.Participants(r.Effects.Summary().Receipts), r.Calls.ProtectedReads())
 	return failure.Kind == wire.ErrSecondCall && !slices.Contains(known, failure.Participant())

@@ -37,7 +37,8 @@ type transaction struct {
 	lastCalls   *wire.CallLog         // the calls made by the last run
 }
 
-// isSerializable reports whether the transaction must be serializable across databases (L17).
+// isSerializable reports whether the transaction must be serializable across databases (see rule L17 in
+// docs/design/serializable.md).
 func (t *transaction) isSerializable() bool { return t.Isolation == "SERIALIZABLE" }
 
 // join runs the nested function f as part of the existing request r. The function's work cannot be undone separately,

@@ -13,7 +13,7 @@ import (
 
 // A request to the cluster is resent, possibly to another node, until it gets a definitive answer. Each transmission is
 // called a try. A try that timed out may still take effect, so the client tracks what may have been delivered. The
-// caller needs that to tell a certain rollback from an unknown outcome.
+// caller needs that to tell a definite rollback from an unknown outcome.
 
 // Delivery summarizes what may have happened across all tries of a request.
 type Delivery struct {

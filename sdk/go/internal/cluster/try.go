@@ -60,8 +60,11 @@ func (e *TryError) resend() bool {
 }
 
 // permanent reports whether a request for a node's Status failed because of the configuration, so that waiting will not
-// help. Such failures are most 4xx statuses, a server certificate that we reject, and a TLS alert from the server
-// during the handshake (a "remote error").
+// help. This applies when:
+//
+//   - The response has a 4xx status (with a few exceptions).
+//   - We reject the server's certificate.
+//   - The server sends a TLS alert during the handshake (a "remote error").
 func (e *TryError) permanent() bool {
 	var verification *tls.CertificateVerificationError
 	var alert *net.OpError

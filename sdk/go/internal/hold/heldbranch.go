@@ -133,10 +133,12 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	case kept < 0: // none of the later steps used this branch
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
-		// Every call in this branch must be undone, but the hold continues, and the run may still rely on what a
-		// finished call read. For example, service A calls this service to look up a row, and then answers 404. Because
-		// A's request failed, its call to this service is undone. A's caller may still act on the 404, however, so
-		// later calls must see the same snapshot.
+		// Every call in this branch must be undone, but the branch must keep its snapshot, because the run may still
+		// rely on what those calls read. For example:
+		//
+		//  1. The caller asks service A for an order. A calls this service, which finds no such row.
+		//  2. A responds with 404. An error status undoes all of A's work, including its call to this service.
+		//  3. The caller sees the 404 and creates the order. That write must use the same snapshot as the lookup.
 		//
 		// Roll back to the first savepoint instead of ending the transaction. The savepoint stays open, so record an
 		// empty placeholder call, because b.calls must have one entry per savepoint.

@@ -171,10 +171,12 @@ func (h *Holder) forget(ended *Hold) {
 
 // Drop handles an end=drop request by rolling back the hold.
 //
-// The run may continue afterwards, and may try to write values based on what the hold read. After the rollback, the
-// database can no longer stop such a write from causing a lost update. The response therefore lists the databases in
-// which the hold's reads were protected against lost updates by the isolation level. The caller rejects later writes to
-// those databases. If the hold has already ended, that list is unknown, and the response reports a conflict.
+// The run may continue afterwards, which creates a risk of lost updates. Suppose that a call in the hold read a
+// balance, and the run later writes a new balance based on it. A strict isolation level would normally guard against a
+// concurrent change, but that protection ends with the rollback.
+//
+// The response therefore lists the databases that the hold read at such a level, and the caller rejects later writes to
+// them. If the hold has already ended, the list is no longer available, so the response reports a conflict.
 func (h *Holder) Drop(run wire.Run) wire.Response {
 	found := h.find(run)
 	if found == nil || found.ctx.Err() != nil {

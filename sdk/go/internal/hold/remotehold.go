@@ -2,8 +2,10 @@ package hold
 
 // This file implements the calling side of holds. A service that keeps its branch open returns a ticket, a token that
 // identifies the hold and its latest call. To end the hold, the library sends the ticket back in an OPTIONS request
-// that asks the service either to prepare the work or to drop it (roll it back). The request whose call began the hold
-// must do this, because only that request knows the service's address.
+// that asks the service either to prepare the work or to drop it (roll it back).
+//
+// A hold must be ended by whoever began it. For example, if a handler in service A begins a hold by calling service B,
+// A must send the OPTIONS request, because only A knows B's address.
 
 import (
 	"context"

@@ -91,8 +91,9 @@ func (r *Remotes) CheckDone() *wire.Failure {
 	return nil
 }
 
-// ExpectsTickets reports whether the tickets returned by an application call are consistent with the tickets sent. It
-// returns false in the following cases, because this request would never ask the services to prepare the held work:
+// ExpectsTickets checks the tickets in the response to one of the application's calls against the tickets that were
+// sent with the call. An unexpected ticket stands for work that this request would never ask the service to prepare.
+// ExpectsTickets returns false if the response contains tickets and any of the following is true:
 //
 //   - The call did not ask for a hold at all.
 //   - A returned ticket carries a state instead of identifying a call. The states are "done", for a hold that is

@@ -170,8 +170,8 @@ func (b *Branch) close() []string {
 	// The pool's next user must not inherit a setting such as a role, so discard the connection in two cases:
 	//
 	//   - The application changed the session on a connection that it still holds, and may not have undone the change.
-	//   - A call in a hold changed the session. The library restores the original values between calls, but the
-	//     restored values last only until the branch is prepared.
+	//   - A call in a hold changed the session. The library reverts such changes between calls, but only temporarily:
+	//     they take effect again once the branch is prepared.
 	if b.session.resetIsPending() || b.IsHeld() && b.session.changed() {
 		b.Discard()
 	}

@@ -47,9 +47,12 @@ func (b *Branch) BeginCall() error {
 // EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
 // locks that the caller may believe are still held; see checkReleasedLocks for an example.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	// Record the write in b.history, because Writes.Wrote is reset for the next call. After rolling back a failed
-	// query, the library may ask PostgreSQL whether the branch has ever written (see sharedreads.go). Without this
-	// record, it would mistake this call's write for one that the rollback had undone, and fail the run needlessly.
+	// Later calls need to know that this call wrote. Writes.Wrote is reset for each call, so use b.history instead.
+	//
+	// As long as a branch has not written, consecutive queries share one savepoint (see sharedreads.go). If one of them
+	// fails, the library rolls them all back, and asks PostgreSQL whether the branch has ever written. If it has, the
+	// library concludes that the rollback undid a write, and fails the run. Recording this call's write prevents a
+	// false alarm in a later call.
 	if b.Writes.Wrote {
 		b.history = max(b.history, mayHaveWritten)
 	}

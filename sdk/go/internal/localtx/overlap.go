@@ -72,8 +72,9 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 			return nil, err
 		}
 
-		// Do not wait for a writer on this goroutine, because it cannot end while the goroutine is blocked. A writer
-		// marked as overdue has already made one statement wait for the full timeout, so later reads skip the wait.
+		// Do not wait for a writer on this goroutine, because it cannot end while the goroutine is blocked. A read also
+		// skips the wait if the writer is overdue, meaning that an earlier statement has already timed out waiting for
+		// it.
 		if writer.goroutine == GoroutineID() || writer.overdue && s.canRunBeside() {
 			return writer, nil
 		}

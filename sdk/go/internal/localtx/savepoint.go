@@ -60,8 +60,8 @@ type Tx struct {
 
 	// These fields describe how the transaction has overlapped with others; see overlap.go.
 	//
-	// stale means that another transaction has committed a write since this one read data. A write by this transaction
-	// could therefore cause a lost update.
+	// stale means that this transaction read data, and another local transaction then committed a write. A write by
+	// this transaction could now cause a lost update.
 	stale       bool
 	overdue     bool // another transaction has timed out waiting for this one to end
 	readsBeside int  // the number of reads by other transactions that could see this one's uncommitted writes
@@ -223,7 +223,7 @@ func (tx *Tx) leave() {
 
 // rewind handles the effects that the database cannot undo when it rolls back to the savepoint. Calls made and
 // callbacks registered since the savepoint are marked as rolled back. The request checks these marks before it
-// prepares, to avoid committing work that the application meant to undo. If another transaction may have read the
+// prepares, to avoid committing work that the application meant to undo. If another local transaction may have read the
 // writes that are being undone, the request can no longer succeed.
 func (tx *Tx) rewind(to savepoint) {
 	// Read-only transactions routinely end with a rollback, which does not mean that their calls should be undone.

@@ -48,9 +48,9 @@ type sessionState struct {
 	changes   int     // the number of statements that have changed the session
 	changedBy *Handle // the handle that made the latest change in this request, or nil
 
-	// unknownSetter is the transaction, if any, that changed a local setting whose name the library could not
-	// determine, as when set_config is called with a computed name. The library cannot revert the change, so any other
-	// transaction would inherit it.
+	// The library can revert a local setting only if it knows the setting's name. If a transaction calls set_config
+	// with a computed name, for example, any other transaction would inherit the change. unknownSetter is the
+	// transaction that made such a change, or nil.
 	unknownSetter *Tx
 
 	// unrestorable means that the library cannot revert one of the changes to the session. In a hold, later calls would

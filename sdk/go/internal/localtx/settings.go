@@ -31,9 +31,10 @@ func (tx *Tx) saveSettings(local, session []string) []string {
 }
 
 // keepSettings tells Concordat's routines that the application changed these session settings explicitly. Otherwise,
-// they would mistake the change for a hidden side effect of an application function, and fail the run. They must be
-// told even if TracksSettings is false, because role and search_path are checked before every prepare. If the call to
-// the routines fails, the branch becomes unusable.
+// the routines would mistake the change for a hidden side effect of a stored function, and fail the run.
+//
+// This step is needed even if TracksSettings is false, because role and search_path are checked before every prepare.
+// If it fails, the branch becomes unusable.
 func (tx *Tx) keepSettings(session []string) {
 	b := tx.branch
 	if len(session) == 0 || tx.aborted || b.Dialect.Settings == nil {
@@ -85,7 +86,7 @@ func (tx *Tx) suspendSettings() error {
 
 // endSettings reverts the SET LOCAL values of a committing transaction. To save a round trip, the SQL is sent with the
 // next savepoint or the prepare. Consecutive queries that share one savepoint (see sharedreads.go) skip this step.
-// Instead, the library verifies that they changed no settings when that savepoint is released.
+// Instead, when the library releases their savepoint, it verifies that no setting has changed.
 func (tx *Tx) endSettings() {
 	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())

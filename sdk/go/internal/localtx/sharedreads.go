@@ -1,9 +1,9 @@
 package localtx
 
 // In PostgreSQL, an error aborts the whole transaction, so each statement needs a savepoint to let the application
-// handle the error and continue. That would double the round trips of a read-heavy request. Consecutive plain reads
-// (queries with no visible side effects) outside local transactions therefore share one savepoint, until the branch
-// first writes.
+// handle the error and continue. That would double the round trips of a read-heavy request. To avoid this cost,
+// consecutive plain reads share one savepoint. A plain read is a query with no visible side effects. Reads share a
+// savepoint only outside local transactions, and only until the branch's first write.
 //
 // If one read fails, rolling back to the shared savepoint also undoes the earlier reads. That is harmless unless one of
 // them made a write that is not apparent from its SQL, for example through a view that calls a function. After such a
@@ -71,9 +71,10 @@ func (b *Branch) askHistory() error {
 
 // noteInHistory updates the branch's write history for a statement that is about to be sent.
 //
-// Any statement that cannot share a savepoint counts as a possible write, even a plain read inside a local transaction,
-// which could write through a view. Otherwise, endSharedRead could later attribute that write to the shared reads,
-// conclude that it had been undone, and fail the run needlessly.
+// Any statement that cannot share a savepoint counts as a possible write. For example, suppose that a plain read inside
+// a local transaction writes through a view. If the history ignored that read, later reads would still share a
+// savepoint. If one of them failed, endSharedRead would find that the branch had written. It would wrongly conclude
+// that its rollback had undone the write, and fail the run.
 func (s *Statement) noteInHistory() {
 	switch b := s.branch; {
 	case s.traits.Write:

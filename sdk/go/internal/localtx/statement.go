@@ -34,8 +34,8 @@ var (
 type Statement struct {
 	Ctx  context.Context // the statement's context, which is also cancelled when the request ends
 	Conn branch.Conn
-	// Rows is the statement's open result. The adapter's send function must set it if it returns before the result is
-	// closed. Rows is then responsible for calling End.
+	// Rows is the statement's open result. If the adapter's send function leaves a result open, it must set this field
+	// before returning. Rows is then responsible for calling End.
 	Rows interface {
 		// Buffer reads the rest of the result into memory, and ensures that End has been called.
 		Buffer()
@@ -148,10 +148,11 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Reject the statement if it would get weaker isolation than the application may expect. There are two cases.
-	// First, if an earlier call in the hold locked rows and then released the locks by rolling back its local
-	// transaction, a write could cause a lost update. Second, a local transaction that inherits an earlier one's
-	// snapshot could read stale data.
+	// Reject the statement if it would get weaker isolation than the application may expect. There are two cases:
+	//
+	//   - An earlier call in the hold locked some rows, but released the locks by rolling back its local transaction.
+	//     The rows may have changed since then, so writing now could cause a lost update.
+	//   - The statement's local transaction would reuse the snapshot of an earlier one, and so could read stale data.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}
@@ -185,8 +186,8 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 	return b.RequireIsolation(s.traits.Isolation)
 }
 
-// enter sets up the savepoints and settings of the statement's local transaction. If writer is not nil, enter instead
-// arranges for the statement to run inside writer's savepoint.
+// enter sets up the savepoints and settings of the statement's local transaction. If another local transaction has
+// uncommitted writes, it is passed as writer, and the statement runs inside that transaction's savepoint instead.
 func (s *Statement) enter(writer *Tx) (err error) {
 	b := s.branch
 	tx := s.tx
@@ -232,8 +233,9 @@ func (s *Statement) record() error {
 	s.noteInHistory()
 
 	if traits.Write {
-		// A statement such as CALL counts as a write but may only read, so it is allowed in a read-only transaction.
-		// Take a baseline of the session's write counters, so that an actual write can be detected at commit.
+		// The scanner classifies a statement such as CALL as a write, even though the procedure might only read. Such a
+		// statement is still allowed in a read-only transaction. Save the database session's write counters as a
+		// baseline, so that the library can check at commit whether anything was actually written.
 		if tx.needsReadOnlyCheck() {
 			if err := b.BeforeRead(&tx.Writes); err != nil {
 				return err

@@ -71,9 +71,9 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 		return b, b.MakeIdle()
 	}
 
-	// Limit the wait for a connection (MayBlockOthers) if the run may already hold locks or other connections. The
-	// pool's current users could be waiting for those, which would be a deadlock. The risk exists if the request runs
-	// in a service, already has a branch, or has made a call (Exposed).
+	// Waiting for a connection can deadlock if the run already holds locks or other connections, because the requests
+	// that are using the pool may themselves be waiting for this run. MayBlockOthers puts a time limit on the wait. Set
+	// it if the request runs in a service, already has a branch, or has made a call (Summary.Exposed).
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
 	bs.usedPool = true
@@ -250,9 +250,11 @@ func (bs *Branches) leaveHold() {
 	bs.list = nil
 }
 
-// branchToPoll selects the branch that a service polls for the run's outcome, which determines the callbacks to run. It
-// prefers a branch that wrote, because only a prepared branch can be polled, and a read-only branch may be on a
-// replica, which cannot prepare transactions.
+// branchToPoll selects the branch that a service polls to learn the run's outcome. The service needs the outcome to
+// choose between its AfterCommit and AfterRollback callbacks.
+//
+// Only a prepared branch can be polled. A read-only branch may be on a replica, which cannot prepare transactions, so
+// branchToPoll prefers a branch that has written data.
 func (bs *Branches) branchToPoll() *localtx.Branch {
 	for _, b := range bs.list {
 		if b.Writes.Wrote {

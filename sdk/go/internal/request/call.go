@@ -107,12 +107,14 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 		return err
 	}
 
-	// Each request in a redirect chain is a separate call here, but the application sees only the last result. Suppose
-	// that a POST is redirected to a GET. When the redirect arrives, the adapter cannot tell whether the HTTP client
-	// will follow it, so it marks the POST's response as undelivered.
+	// The application sees a chain of redirects as one call, but this method runs once for each request in the chain.
+	// Suppose that a POST is redirected to a GET. When the POST's response arrives, the adapter cannot tell whether the
+	// HTTP client will follow the redirect. To be safe, the adapter marks the response as undelivered (see
+	// Call.Undelivered).
 	//
-	// If the client does follow the redirect, the GET arrives here with that response in c.Redirects, and we clear the
-	// mark. If the GET then fails, the application sees a single failed call, so we discard the POST's work too.
+	// If the client does follow the redirect, this method runs again for the GET. c.Redirects then identifies the
+	// POST's response, and we clear its mark. If the GET fails, the application sees a single failed call, so we
+	// discard the POST's work too.
 	cs.effects.setUndelivered(c.Redirects, nil)
 	status, err := cs.send(ctx, c, e)
 	if !wire.Succeeded(status) {
@@ -254,9 +256,10 @@ func (cs *Calls) secondCallAdvice(participant string, response wire.Response) st
 		return advice
 	}
 
-	// Prefer the service's explanation in two cases where the cause may not be visible to this process. One is that the
-	// run uses holds, which should have prevented the error. The other is that the service may have made calls of its
-	// own or used several pools (Leaf is false).
+	// The service may know more about the cause than this process does. Prefer its explanation in two cases:
+	//
+	//   - The run uses holds, which should have prevented the error.
+	//   - The service may have made calls of its own or used several pools (response.Leaf is false).
 	if serviceKnowsMore := cs.sender.Holding || !response.Leaf; serviceKnowsMore && response.Reason != "" {
 		return "A service reports: " + response.Reason
 	}
@@ -277,9 +280,11 @@ func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
 	return cs.writeAfterProtectedRead()
 }
 
-// ProtectedReads returns the participants that the run must no longer write to. This request, or a service that it
-// called, read from them at an isolation level that prevents lost updates. That protection ended with the database
-// transaction that did the reading, so a later write could overwrite a concurrent update.
+// ProtectedReads returns the participants that the run must no longer write to.
+//
+// A protected read is a read at an isolation level that prevents lost updates. The protection lasts only until the
+// database transaction ends. After that, a write based on the read could overwrite a concurrent update. The list covers
+// both this request's reads and those of the services that it called.
 func (cs *Calls) ProtectedReads() []string { return cs.sender.Reads.Participants() }
 
 // writeAfterProtectedRead returns a failure if the run has written to one of the participants in ProtectedReads.

@@ -49,8 +49,8 @@ func InTransaction(ctx context.Context) bool {
 	return r != nil && r.Active()
 }
 
-// ForPool returns the request that a statement on p belongs to. Outside a run, it returns nil, or an error if the
-// statement appears to have lost its context and the pool does not allow that.
+// ForPool returns the request that a statement on p belongs to. Outside a run, it returns nil. It returns an error if
+// the statement appears to have lost its context and the pool rejects such statements.
 func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 	if r := From(ctx); r != nil || IsOutside(ctx) {
 		return r, nil

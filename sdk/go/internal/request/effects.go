@@ -114,10 +114,9 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	// Set Exposed after a failed one-phase commit too, so that the caller notifies the cluster even though there is
-	// nothing to roll back. The commit may have failed because the database restarted or failed over. In that case, the
-	// database refuses all branches until the leader has checked it for lost commits, and the notification prompts that
-	// check.
+	// A one-phase commit may fail because the database restarted or failed over. The database then refuses all branches
+	// until the leader has checked it for lost commits. Set Exposed after a failed commit, even though there is nothing
+	// to roll back. This makes the caller notify the cluster, which prompts the leader to run its check.
 	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {

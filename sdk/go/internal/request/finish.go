@@ -28,7 +28,7 @@ func (r *Request) Prepare() error { return r.finish(r.prepare) }
 // either prepares the branches or leaves them open in a hold. Otherwise it rolls back.
 func (r *Request) finish(keep func() error) error {
 	// Let statements on other goroutines finish. Turns.End then rejects all further work and acquires the request lock,
-	// which guards the branches, and Turns.EndTurn releases that lock.
+	// which guards the branches. Turns.EndTurn releases that lock.
 	r.scope.Turns.AwaitStatements()
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
@@ -54,11 +54,11 @@ func (r *Request) check() error {
 	// Check for calls in progress before checking for failures. In the opposite order, a call could fail and finish
 	// between the two checks, and neither the call nor its failure would be seen.
 	callInProgress := r.Calls.inProgress.Load() > 0
-	unnoticed := r.Effects.unnoticedCall() // not nil if a call returned an error although its work would commit
+	unnoticed := r.Effects.unnoticedCall() // not nil if a call appeared to fail, but its writes would still commit
 
 	var f *wire.Failure
 	earlier := r.Failures.Failure()
-	veto := r.Failures.Veto() // a failure that applies only if the application reports success, as it just has
+	veto := r.Failures.Veto() // a failure that applies only if the application reports success
 	switch {
 	case earlier != nil:
 		return earlier
@@ -124,9 +124,10 @@ func (r *Request) prepare() error {
 		return err
 	}
 
-	// If a service read from a database and another branch of the run wrote to it, the database saw two transactions
-	// and could not detect a lost update. The library looks for such a read and write after each call. Check again now,
-	// because the new receipts show which databases this request itself wrote to.
+	// Guard against a lost update. Suppose that this request called a service to read a row, and then updated the row
+	// itself. The database saw two separate transactions, so it could not detect a concurrent change between them. The
+	// library runs this check after each call, but must repeat it here: only now do the request's own receipts show
+	// which databases it wrote to.
 	if f := r.Calls.writeAfterProtectedRead(); f != nil {
 		return r.Failures.Fail(f)
 	}

@@ -19,8 +19,9 @@ import (
 func (in *Incoming) enterHold(holder *hold.Holder) error {
 	r := in.request
 
-	// Admit decides whether to use a hold. Without one, a call fails if its run already has a branch in the same
-	// database. SecondCallAdvice is added to the resulting error to explain why a requested hold was not granted.
+	// Admit decides whether the request runs in a hold. If it declines a hold that the caller asked for, it gives the
+	// reason in SecondCallAdvice. Save that reason for the error message, in case the request later fails because the
+	// run already has a branch in the same database.
 	admission, f := holder.Admit(r.config.Run)
 	if f != nil {
 		return r.Failures.Fail(f)
@@ -57,7 +58,7 @@ func (in *Incoming) keepCall() error {
 	// Guard against a lost update. Suppose that an earlier call ran SELECT FOR UPDATE and then rolled back its local
 	// transaction, which in PostgreSQL releases the row lock. The row may have changed since, so this call must not
 	// write. Writes that are visible in the SQL text have already been rejected. Now ask the database whether one of
-	// the application's stored functions wrote.
+	// the application's stored functions wrote anything.
 	for _, b := range in.request.Branches.list {
 		if err := b.CheckHiddenWrite(); err != nil {
 			return err
@@ -91,17 +92,18 @@ func (in *Incoming) keepFailedCall() error {
 		return r.Failures.Fail(branch.LostConnection(branch.Final(err)))
 	}
 
-	// If the failed handler called services that wrote, those writes must not commit, so omit all of the called
-	// services' tickets from the response. Even the ticket of a read-only call is unsafe, because a ticket also covers
-	// all earlier calls to the same service, which may have written.
+	// The handler may have called other services before it failed. If any of them wrote data, those writes must not
+	// commit. In that case, omit the tickets of all the called services from our response. Even the ticket of a
+	// read-only call is unsafe: it also covers all earlier calls to the same service, and those calls may have written
+	// data.
 	if r.Effects.callsHaveWritten() {
 		// Without their tickets, those services' branches will not be prepared, so their reads cannot be checked for
 		// serializability. Our response therefore must not be marked as serializable.
 		r.Calls.unconfirmed.Store(true)
 
-		// Clear the tickets, and roll back the holds that this request began. Each service replies with the databases
-		// that it read, so that the run can reject later writes to them. If a reply is missing, a lost update could go
-		// unnoticed, so the run fails.
+		// Clear the tickets, and ask the called services to roll back the holds that this request began. Each service
+		// replies with a list of the databases that it read. The library needs these lists to prevent lost updates (see
+		// Calls.ProtectedReads), so the run fails if a reply is missing.
 		r.Calls.remotes.SetReturned()
 		hold.DropAll(r.Calls.remotes.Take(), r.Remaining())
 		if f := r.scope.Reads.Failure(); f != nil {

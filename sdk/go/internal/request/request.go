@@ -88,9 +88,11 @@ func Start(ctx context.Context, config Config) *Request {
 
 func (c Config) inService() bool { return c.Incoming != nil }
 
-// writeMayFollow reports whether this request's caller could still base a write on what the request has read. That
-// write would run in a different database transaction and could lose an update. The response must then list the
-// databases that were read, so that the caller's library can reject writes to them.
+// writeMayFollow reports whether the caller might still write data based on what this request has read.
+//
+// For example, this request returns a balance, and the caller updates the balance in a second call. The two calls use
+// different database transactions, so a concurrent update could be lost. To prevent this, the response lists the
+// databases that the request read, and the caller's library rejects writes to them.
 //
 // No write can follow if the run has failed, or if this request only ends a hold (Run.End). A serializable run needs no
 // list either, because its reads stay protected: it commits only if all its branches are prepared, including the

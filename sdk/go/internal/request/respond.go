@@ -122,9 +122,11 @@ func (in *Incoming) endFailed(status int) {
 	r.scope.Turns.End()
 	defer r.scope.Turns.EndTurn()
 
-	// Record whether the request was read-only, because that cannot be determined after the rollback. The answer is
-	// needed only if the framework might report success despite the handler's failure (see wasReadOnly). Adapters pass
-	// status 500 in that case. The check can cost a query, so skip it for any other status.
+	// Some frameworks send a success status even though the handler failed. Withdraw then needs to know whether the
+	// request was read-only (see wasReadOnly). Find out now, because it is impossible to tell after the rollback.
+	//
+	// The adapters for those frameworks always report such a failure to the library as status 500. Skip the check for
+	// any other status, because it can cost a query.
 	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
 
 	// In a hold, undo the writes but keep the database transaction open, because the caller may act on what this call
@@ -186,8 +188,9 @@ func (in *Incoming) successResponse() string {
 // failedResponse returns the signed header for a request whose writes were rolled back. f is the failure of the run, or
 // nil if only this call failed.
 func (in *Incoming) failedResponse(f *wire.Failure) string {
-	// To prevent lost updates, the caller needs to know which databases the request read (see sign). If a branch ended
-	// without reporting its reads, that list may be incomplete, so Reads.Failure returns a failure for the whole run.
+	// To prevent lost updates, the caller needs a complete list of the databases that the request read (see sign). The
+	// list may be incomplete if a branch ended without reporting its reads. In that case, Reads.Failure is not nil, and
+	// the whole run fails.
 	switch f := cmp.Or(f, in.request.scope.Reads.Failure()); {
 	case f != nil:
 		return in.sign(f.Response())
@@ -201,13 +204,15 @@ func (in *Incoming) failedResponse(f *wire.Failure) string {
 func (in *Incoming) sign(response wire.Response) string {
 	r := in.request
 
-	// An isolation level that prevents lost updates does so only while the branch is open. List the databases where a
-	// branch read at such a level and then ended, so that the caller can stop the run from writing to them.
+	// Some isolation levels prevent lost updates, but only if the read and the write are in the same branch. Once the
+	// branch that did the reading has ended, it is no longer safe for the run to write to that database. List these
+	// databases, so that the caller can reject such writes.
 	response.Reads = r.Calls.ProtectedReads()
 
 	// The remaining fields only improve the caller's error messages and reports. For example, Leaf means that the
-	// service made no calls and used at most one pool. If calls to two leaf services open branches in the same
-	// database, the caller can conclude that the services themselves share that database.
+	// service made no calls and used at most one pool. Suppose that calls to services A and B both open a branch in the
+	// same database. Either A and B share that database, or a service that they called uses it. If both responses have
+	// Leaf set, the caller can rule out the second explanation.
 	response.Unavailable = r.Failures.Unavailable()
 	response.Service = in.service
 	response.Leaf = len(r.Calls.Log.Calls()) == 0 && !r.Branches.hasUsedSeveralPools()

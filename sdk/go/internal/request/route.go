@@ -119,10 +119,11 @@ func newRouter(config ServiceConfig) (*router, error) {
 	return s, nil
 }
 
-// route finds the options for a request. The application's router may interpret an unusual path differently than this
-// one does. A caller could exploit that to run an unlisted route in a transaction, or to call a route that requires a
-// transaction without one. The transaction is therefore refused if two interpretations of the path lead to different
-// options.
+// route finds the options for a request.
+//
+// The application's router may interpret an unusual path differently than this one does. A caller could exploit the
+// difference to run an unlisted route in a transaction, or to bypass a route's Require mode. The transaction is
+// therefore refused if two interpretations of the path lead to different options.
 func (s *router) route(method, escapedPath string, inTransaction bool) *routeEntry {
 	// Some routers, such as gin, treat %2F as a slash, and only some resolve "." and "..".
 	decoded, _ := url.PathUnescape(escapedPath)

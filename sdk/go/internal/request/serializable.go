@@ -2,8 +2,9 @@ package request
 
 // A serializable run may commit only if all its reads are validated, that is, checked for conflicts with concurrent
 // transactions. Validation happens when a branch is prepared, so even a branch that only read must produce a receipt
-// (L17). Failed calls make this difficult. If a GET returns 404, the service rolls back its branch, so the read is
-// never validated. Yet the caller may rely on that read, for example by sending a POST to create the missing row.
+// (see rule L17 in docs/design/serializable.md). Failed calls make this difficult. If a GET returns 404, the service
+// rolls back its branch, so the read is never validated. Yet the caller may rely on that read, for example by sending a
+// POST to create the missing row.
 //
 // A service therefore marks a response as serializable only if all the reads that it is based on will be validated. A
 // request that receives an unmarked response can no longer succeed, and does not mark its own response. This rule also
@@ -23,8 +24,9 @@ func (r *Request) IsSerializable() bool { return r.config.Run.Serializable }
 // checkSerializable returns an error if the route cannot join a serializable run.
 //
 // The route must declare SERIALIZABLE itself, because raising the level automatically could break a handler that is
-// correct at READ COMMITTED. In PostgreSQL, the handler would then read from a snapshot, and could miss the writes of
-// requests outside a distributed transaction. Those requests stay at the lower level and are not checked for conflicts.
+// correct at READ COMMITTED. At SERIALIZABLE, a handler on PostgreSQL reads from a snapshot, so it can miss concurrent
+// writes. Ordinary requests, which are not part of a distributed transaction, would still run at the lower level.
+// PostgreSQL would therefore detect no conflict if the handler missed one of their writes.
 func (route Route) checkSerializable(method, path string) error {
 	if route.Independent {
 		return errors.New(independentInSerializable().Message)
@@ -37,9 +39,12 @@ func (route Route) checkSerializable(method, path string) error {
 	return nil
 }
 
-// checkConfirmation prevents a serializable run from succeeding if a response is not marked as serializable. kept
-// contains the receipts and tickets (references to held branches) that the library accepted from the response. A call
-// without a response is exempt, because the application learned nothing that it could act on.
+// checkConfirmation verifies that a response in a serializable run is marked as serializable. If the mark is missing,
+// the run can no longer succeed. A call without a response is exempt, because the application learned nothing that it
+// could act on.
+//
+// The kept parameter contains the receipts and tickets (references to held branches) that the library accepted from the
+// response.
 func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kept callResult) {
 	if !cs.sender.Serializable || reply.Status == 0 {
 		return

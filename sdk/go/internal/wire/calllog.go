@@ -69,9 +69,11 @@ func (c LoggedCall) lostResponse() bool {
 	return !c.inProgress() && c.response.Value == "" && (c.Status == 0 || Reply{Status: c.Status}.IsOutage())
 }
 
-// mayHideBranch reports whether the call may have left a branch in a database that its response does not name. That is
-// possible if the service made calls of its own or used several pools (Response.Leaf is false). It is also possible if
-// the service keeps a branch open in a hold, since a hold's ticket names no database.
+// mayHideBranch reports whether the call may have created a branch that its response does not mention. This can happen
+// in two cases:
+//
+//   - The service made calls of its own or used several pools (Response.Leaf is false).
+//   - The service keeps a branch open in a hold. The response then identifies the hold, but not the database.
 func (c LoggedCall) mayHideBranch() bool { return !c.response.Leaf || len(c.response.Tickets) > 0 }
 
 // users returns the calls whose responses show that they wrote to or read from the participant.

@@ -103,8 +103,9 @@ func (fs *Failures) HandlerReturned() {
 
 // RunHasFailed reports whether the caller is certain to receive a failure, so that the run cannot continue.
 //
-// A failure recorded after the handler returned, such as a failed prepare, does not count. The framework may yet reveal
-// that the handler itself had failed. The adapter then reports just a failed call, and the run can continue.
+// A failure recorded after the handler returned, such as a failed prepare, does not count. Some frameworks report a
+// handler's error only after the library has tried to prepare. In that case, the adapter discards the later failure and
+// sends an ordinary error response, so the caller can continue the run.
 func (fs *Failures) RunHasFailed() bool {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
@@ -113,7 +114,7 @@ func (fs *Failures) RunHasFailed() bool {
 
 // MarkUnavailable records that a database or service was unable to take part. This does not fail the run, because the
 // application may continue without it. It lets the caller's diagnostic report distinguish an outage from a business
-// error (L14).
+// error (see rule L14 in docs/design/libraries/caller.md).
 func (fs *Failures) MarkUnavailable() { fs.unavailable.Store(true) }
 
 // Unavailable reports whether MarkUnavailable was called.

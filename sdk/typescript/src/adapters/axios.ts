@@ -135,10 +135,12 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
       try {
         return responseOf({ response: await send(bare, config, changes) });
       } catch (thrown) {
-        // axios throws for an unwanted status such as 404, but the library needs to see that response, so keep the
-        // error for `settle`. Rethrow if there is no response, or if axios failed despite an acceptable status, for
-        // example because the body was truncated. In those two cases the application believes that the call failed, so
-        // its writes must not commit.
+        // axios throws for a status such as 404, but the library needs to see that response. Return the response, and
+        // save the error for `settle` to throw later.
+        //
+        // Rethrow immediately if there is no response, or if axios failed despite an acceptable status (for example,
+        // because the body was truncated). The application will see a failed call, so the service's writes must not
+        // commit.
         const error = thrown as AxiosError | undefined;
         if (
           !error?.response ||

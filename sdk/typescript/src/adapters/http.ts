@@ -84,8 +84,12 @@ export async function serve(
 }
 
 /**
- * Responds to two kinds of request that need no handler: the OPTIONS request that ends a hold, and a call whose hold is
- * open in another replica. Returns undefined for any other request.
+ * Responds to two kinds of request that need no handler:
+ *
+ * - The OPTIONS request that ends a hold.
+ * - A call that has reached the wrong replica, because its hold is open in a different one.
+ *
+ * Returns undefined for any other request.
  *
  * Call this before all other middleware. `serve` handles these requests too, but CORS or authentication middleware in
  * front of it would respond first.

@@ -36,7 +36,8 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   const acquire = async () => {
     const connection = await acquireConnection();
 
-    // Mark the connection as belonging to a wrapped pool, so that using it inside a later transaction is rejected.
+    // Mark the connection as belonging to a wrapped pool. If the application keeps the connection and later uses it
+    // inside a Concordat transaction, the library can then reject its statements.
     pooledConnections.set(connection, { statements: 0 });
     return connection;
   };

@@ -46,8 +46,9 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
   wrapPool(pool, options);
   if (!markWrapped(handler)) return prisma;
 
-  // Outside a run, defer callbacks registered inside $transaction() until it ends. A client without $connect belongs to
-  // a transaction, so calling $transaction() on it creates a savepoint.
+  // Make `afterCommit` and `afterRollback` wait for the enclosing $transaction() when no Concordat transaction is
+  // active. A nested $transaction() creates only a savepoint. Nesting can be detected because the client that Prisma
+  // provides inside a transaction has no $connect method.
   const begin = prisma.$transaction as (...args: unknown[]) => Promise<unknown>;
   prisma.$transaction = function (this: { $connect?: unknown }, ...args: unknown[]) {
     return followTransaction(begin.bind(this), args, !this.$connect);

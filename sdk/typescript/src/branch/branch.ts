@@ -13,7 +13,8 @@
 // 3. The handler responds. The branch writes a marker row, which later proves whether it committed, and sends PREPARE
 //    TRANSACTION. It is now "prepared", and its name goes to the caller as a "receipt".
 // 4. The connection returns to the pool. Once the cluster has decided, the database's agent sends COMMIT PREPARED or
-//    ROLLBACK PREPARED. A caller does this itself for its own branches.
+//    ROLLBACK PREPARED. If the branch belongs to the caller rather than to a service, the caller's library sends that
+//    statement.
 //
 // A "held" branch postpones step 3: it stays open for further calls to the same service, and each call runs in its own
 // savepoint.
@@ -59,8 +60,8 @@ export class Branch implements BranchState {
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   qualifier = "";
   /**
-   * The Unix time, in milliseconds, until which the database must remember the branch's outcome. A service polls for
-   * the outcome in order to run its afterCommit callbacks. The value is 0 if the service does not poll.
+   * A service with afterCommit callbacks polls the database for the branch's outcome. The database must remember the
+   * outcome until this Unix time, in milliseconds. The value is 0 if the service does not poll.
    */
   watchedUntil = 0;
   /** Whether the prepare has been sent, even if it then failed. */
@@ -158,10 +159,12 @@ export class Branch implements BranchState {
   }
 
   /**
-   * Acquires a connection. Waiting for a pool can deadlock just like waiting for a lock, because the transactions that
-   * occupy the pool may be waiting for this run's locks. If the run may already hold locks (`mayDeadlock`), an
-   * exhausted pool therefore causes a conflict after `scope.poolTimeout`. That limit does not apply to opening a new
-   * connection.
+   * Acquires a connection.
+   *
+   * Waiting for a pool can cause a deadlock: all its connections may be in use by transactions that are waiting for
+   * this run's locks. Set `mayDeadlock` if the run may already hold locks. This method then throws a conflict if the
+   * pool is still exhausted after `scope.poolTimeout`. The timeout does not apply if the pool is merely slow to open a
+   * new connection.
    */
   async connect(mayDeadlock: boolean): Promise<void> {
     const { scope, pool } = this;
@@ -268,7 +271,10 @@ export class Branch implements BranchState {
     }
   }
 
-  /** Runs `step`, and closes the connection if it takes longer than both `timeout` and STEP_TIMEOUT. */
+  /**
+   * Runs `step`, and closes the connection if the step times out. The time limit is `timeout` or STEP_TIMEOUT,
+   * whichever is longer.
+   */
   limit<T>(timeout: number, step: () => Promise<T>): Promise<T> {
     const hang = () => this.disconnect(new Error("the database did not respond"));
     const timer = setTimeout(hang, Math.max(timeout, STEP_TIMEOUT));
@@ -322,9 +328,9 @@ export class Branch implements BranchState {
     try {
       return await this.#sendAll(all);
     } catch (error) {
-      // In PostgreSQL, an administrator can list settings that the library must save and restore. If any are listed,
-      // begin_branch fails unless remember_settings was called first. The library learns of the list only from this
-      // error, so resend the batch with the missing call added.
+      // In PostgreSQL, an administrator can configure Concordat to save and restore certain settings, such as a tenant
+      // id. The library must then call the stored routine remember_settings before begin_branch. It finds this out only
+      // when begin_branch fails. In that case, add the missing call and resend the batch.
       const corrected = this.protocol.beginAgain?.(error, all);
       if (!corrected) throw error;
       return this.#sendAll(corrected);

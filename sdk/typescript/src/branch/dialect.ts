@@ -24,13 +24,19 @@ export interface Dialect {
   readonly rollbackReleasesLocks: boolean;
   /** Whether all session state consists of named settings, which a rollback restores. */
   readonly rollbackUndoesSettings: boolean;
-  /** Whether the first non-locking read fixes the branch's snapshot at the default level, REPEATABLE READ. */
+  /**
+   * Whether the whole branch shares one snapshot, taken at its first non-locking read. This is the case in databases
+   * that default to REPEATABLE READ.
+   */
   readonly sharesSnapshot: boolean;
   /** Whether BEGIN inside a transaction commits that transaction, instead of being ignored. */
   readonly beginCommits: boolean;
   /** Whether SET TRANSACTION outside a transaction applies to the next transaction. */
   readonly setsNextTransaction: boolean;
-  /** How many savepoints with writes a transaction can have before it slows down other sessions. */
+  /**
+   * The number of subtransactions (savepoints that contain writes) that the database caches per transaction. Exceeding
+   * this number slows down other sessions.
+   */
   readonly cachedSubtransactions?: number;
 
   /** A statement that makes the current savepoint read-only. */
@@ -50,7 +56,10 @@ export interface Dialect {
   /** Returns SQL that kills a branch's running statement, since closing the connection does not stop it. */
   kill?(qualifier: string): string;
 
-  /** Advice to include in the error message if a call in a hold makes a session change that the library cannot undo. */
+  /**
+   * Advice to append to an error message. The error occurs when a call changes the session of a held branch in a way
+   * that the library cannot undo.
+   */
   readonly irreversibleChangeAdvice: string;
 
   protocol(branch: BranchState): Protocol;
@@ -138,8 +147,8 @@ export interface Protocol {
   /** Returns the database's participant name. Must be called with no transaction open. */
   participant?(): Promise<string>;
   /**
-   * Present if the database supports read-only savepoints, and rolling back to a savepoint undoes settings. In other
-   * databases, writes are detected with write counters.
+   * Present only if the database can both make a savepoint read-only and undo settings by rolling back to a savepoint.
+   * Without these routines, the library detects writes with `Dialect.selectWriteCounters`.
    */
   savepoints?: SavepointRoutines;
 }
@@ -171,10 +180,12 @@ export interface SharedSavepoints {
   /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
   branchHasWritten(): Promise<boolean>;
   /**
-   * Returns the statements to run after the reads, in case one of the reads changed a setting, for example through a
-   * view. After a single read, the statements restore the setting. If several reads used the savepoint (`isShared`),
-   * the statements instead raise an error if a setting has changed, because the later reads may have run with the wrong
-   * value.
+   * Returns the cleanup statements to run after the SELECTs. Cleanup is needed because even a SELECT can change a
+   * setting, for example through a view. If a setting has changed, there are two cases:
+   *
+   * - Only one SELECT used the savepoint. The statements restore the setting.
+   * - Several SELECTs used it (`isShared`). The statements raise an error, because the later SELECTs may have run with
+   *   the wrong value.
    */
   endOfReads(isShared: boolean): string[];
 }

@@ -100,9 +100,9 @@ class MysqlProtocol implements Protocol {
     if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
     await branch.step(`XA START ${this.#xid}`);
 
-    // A branch that is serializable or held (kept open between calls) must keep its read locks and snapshot. Rolling
-    // back to a savepoint releases both if the savepoint was set before any table was accessed, so hold_branch accesses
-    // a table first.
+    // A branch that is serializable or held (kept open between calls) must keep its read locks and snapshot. If a
+    // savepoint is set before the transaction has accessed any table, rolling back to it releases both. To prevent
+    // this, call the stored procedure hold_branch, which accesses a table, before setting any savepoint.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
   }

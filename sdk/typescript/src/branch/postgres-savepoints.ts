@@ -15,9 +15,11 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   readonly shared = this;
 
   /**
-   * Whether the routines that check and restore settings must be called. Most branches change no settings, and skip
-   * them. This becomes true at the first `saveSettings`. It is true from the start if an administrator has listed
-   * settings that stored functions change, because such changes do not show in the SQL text.
+   * Whether the library must call the routines that check and restore settings. Most branches change no settings, so
+   * they skip these calls. The flag normally becomes true at the first `saveSettings`.
+   *
+   * A stored function can also change a setting, which the SQL text does not reveal. An administrator lists such
+   * settings in the concordat.setting table. If that table has any entries, the flag is true from the start.
    */
   tracksSettings = false;
 
@@ -75,7 +77,10 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
     return this.tracksSettings ? this.branch.step(SUSPEND_SETTINGS) : "";
   }
 
-  /** Like `suspendSettings`, but inside a temporary savepoint, whose rollback brings the settings back. */
+  /**
+   * Sets the current settings aside without returning them. Call this inside a temporary savepoint: rolling back to
+   * that savepoint brings the settings back.
+   */
   hideSettings(): void {
     if (this.tracksSettings) this.branch.defer(SUSPEND_SETTINGS);
   }

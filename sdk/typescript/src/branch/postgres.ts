@@ -46,13 +46,14 @@ interface PoolCache {
   /** The database's participant name, or "" until it has been queried. */
   participant: string;
   /**
-   * Whether an administrator has listed settings, such as a tenant id, that the application's stored functions may
-   * change. Every branch must then track those settings. False until an error from begin_branch reveals the list.
+   * Whether every branch must track changes to certain settings. The application's stored functions may change a
+   * setting such as a tenant id, so an administrator can list the settings to track. This field starts as false, and
+   * becomes true when begin_branch fails because such a list exists.
    */
   listsSettings: boolean;
   /**
-   * The last receipt issued on each connection, from which the next one can be derived. A restart or failover
-   * invalidates a receipt, but it also closes the connection, so the stale entry is not used.
+   * The last receipt issued on each connection. `#deriveReceipt` uses it as a template for the next receipt. After a
+   * server restart or failover, these templates are stale but harmless, because the old connections are closed.
    */
   lastReceipts: WeakMap<object, string>;
 }

@@ -169,8 +169,9 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
-  // A standby refuses to begin a serializable branch (0A000, "feature not supported"), and a read-only session refuses
-  // to prepare one. The database's error is omitted, because PostgreSQL's hint recommends a weaker isolation level.
+  // A serializable branch needs a writable session. On a standby, beginning the branch fails with 0A000 ("feature not
+  // supported"). In a read-only session, preparing it fails. Leave the database's error out of the message, because
+  // PostgreSQL's hint would tell the user to weaken the isolation level.
   const isReadOnly = (step === "use" && state === "0A000") || (step === "prepare" && isRefusedWrite(cause));
   if (scope.serializable && isReadOnly) {
     return failures.fail(

@@ -145,8 +145,11 @@ export class Client {
   }
 
   /**
-   * Looks up a transaction's outcome. The cluster does not log runs that rolled back before requesting a commit, that
-   * only read, or that committed in one phase.
+   * Looks up a transaction's outcome. The cluster has no log entry for a run that:
+   *
+   * - rolled back before requesting a commit,
+   * - was read-only, or
+   * - used one-phase commit.
    *
    * @throws {ConcordatError} `cluster` with the reason NOT_FOUND if the id is unknown. This does not prove a rollback,
    * because a delayed commit request may still arrive.

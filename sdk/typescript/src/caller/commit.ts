@@ -41,8 +41,9 @@ export class ClusterCoordinator implements Coordinator {
 }
 
 /**
- * Obtains the cluster's decision for one run. `status` is the cluster's status from just before the run. Its log index
- * is sent as `since`, which lets the cluster tell a very late duplicate request from a new transaction.
+ * Obtains the cluster's decision for one run. `status` was fetched from the cluster just before the run, and contains
+ * the Raft log index at that time. Requests carry this index in their `since` field, so that the cluster does not
+ * mistake a long-delayed duplicate for a new transaction.
  */
 class ClusterDecision implements Decision {
   readonly id: string;

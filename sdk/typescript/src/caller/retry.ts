@@ -83,7 +83,10 @@ export class Transaction<T> {
     }
   }
 
-  /** Tells the cluster why the transaction rolled back, unless the cluster may have logged an outcome itself. */
+  /**
+   * Tells the cluster why the transaction rolled back. The report is skipped if the transaction's outcome may already
+   * be in the cluster's log.
+   */
   async #reportRollback(error: unknown): Promise<void> {
     const decision = this.#latest?.decision;
 

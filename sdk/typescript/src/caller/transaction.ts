@@ -60,9 +60,9 @@ export interface TransactionOptions extends SubmitOptions {
    * retry more often, and their reads can be trusted only after the commit. They need `hold` to continue after a failed
    * call, or to use the same database in two calls.
    *
-   * `addBranch`, independent work and read replicas fail with `rollback-only` at this level. So does a nested
-   * transaction that requests "serializable" when the outer one has a weaker level. See docs/guides/isolation.md for
-   * the exact guarantees.
+   * At this level, using `addBranch`, independent work or a read replica causes a `rollback-only` error. The same error
+   * occurs if a nested transaction requests "serializable" when the outer one has a weaker level. See
+   * docs/guides/isolation.md for the exact guarantees.
    */
   isolation?: IsolationLevel;
   /**

@@ -71,8 +71,8 @@ export class Cluster {
     const failed = this.#failedNode;
     let best: Status | undefined;
 
-    // Start with a placeholder for the first real error to replace. The code below always replaces a `permanent` error,
-    // and HTTP status 400 makes the placeholder count as one.
+    // This error is a placeholder, which the first real error must overwrite. HTTP status 400 ensures that it does: the
+    // status makes the placeholder `permanent`, and the code below always overwrites a permanent error.
     let error = new TryError("no node responded", 400);
     return new Promise((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {

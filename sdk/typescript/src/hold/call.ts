@@ -26,9 +26,12 @@ export interface OutgoingCall<T> {
    */
   follow?(next: Pick<CallRequest, "method" | "url" | "headers">, response: T, count: number): boolean;
   /**
-   * Returns the HTTP status if an error from `send` exposes a response to the application, for example after a
-   * truncated body. A serializable run can then no longer commit, because the application could act on data that was
-   * never checked for conflicts. Omit this if errors never contain a response.
+   * Returns the HTTP status of the response attached to an error from `send`, if there is one. Omit this method if the
+   * client's errors never contain a response.
+   *
+   * Some clients attach the response to the error, for example when the body is truncated. The application could then
+   * act on data that was never checked for conflicts. If this method returns a status, a serializable run can therefore
+   * no longer commit.
    */
   statusIn?(error: unknown): number | undefined;
 }
@@ -48,7 +51,8 @@ export interface CallRequest {
    */
   closeConnection: boolean;
   /**
-   * Whether this request ends the hold of a completed call. If so, do not apply that call's timeout or cancellation.
+   * Whether this is the OPTIONS request that ends a hold. The application's original call has already completed by
+   * then, so do not apply that call's timeout or cancellation.
    */
   endsHold: boolean;
 }

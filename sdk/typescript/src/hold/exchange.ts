@@ -111,8 +111,9 @@ export class Exchange<T> {
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
       }
 
-      // If the connection seems tied to a wrong or busy replica, switch to a new connection. `Connection: close` takes
-      // effect only after the response, so send it one request early.
+      // If the connection seems tied to a wrong or busy replica, switch to a new connection. `Connection: close` closes
+      // the connection only after the response, so the next request still uses the old one. The threshold is STUCK - 1
+      // to allow for that request.
       newConnection ||= Math.max(busy, streak.length) >= STUCK - 1;
     }
   }
@@ -194,8 +195,8 @@ export class Exchange<T> {
   }
 
   /**
-   * Records any failure that a response reports, and throws it unless it is a conflict. After a conflict, the
-   * application still receives the response.
+   * Records any failure that a response reports. For a conflict, this method returns normally, so that the application
+   * still receives the response. For any other failure, it throws.
    */
   async checkFailure({ response, receipts }: Answer<T>, secondCallAdvice?: string): Promise<void> {
     const { sender } = this;
@@ -218,12 +219,11 @@ export class Exchange<T> {
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
       // "second-call" means that the service tried to open a branch in a database (`detail`) where the run already has
-      // one. The best advice for the error message is `secondCallAdvice`, which is based on this sender's earlier
-      // calls.
+      // one. The error message includes advice, chosen as follows:
       //
-      // If there is none, use the service's explanation, provided that the service may know more than the sender. That
-      // is the case if holds are in use, or if the response lacks the `leaf` flag. A service sets that flag if it made
-      // no calls and used at most one pool.
+      // 1. Prefer `secondCallAdvice`, which is based on the calls that this process made earlier.
+      // 2. Otherwise, use the service's explanation if the run uses holds or the service is not a `leaf`. A leaf is a
+      //    service that made no calls and used at most one pool. In other cases, the explanation would add nothing.
       const serviceKnowsMore = sender.tickets || !receipts?.leaf;
       throw sender.failures.failSecondCall(detail, what, secondCallAdvice ?? (serviceKnowsMore ? reason : undefined));
     }

@@ -81,7 +81,7 @@ export class HeldBranch {
     // the library has not recorded.
     if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
 
-    // Released locks matter only up to READ COMMITTED. At stricter levels, PostgreSQL itself prevents the lost update.
+    // Released locks matter only at READ COMMITTED or below. At stricter levels, PostgreSQL prevents the lost update.
     const lostLocks = this.local.savepoints.releasedLocks && !isStricter(await branch.isolation(), "read committed");
     if (lostLocks) this.#lostLocksAt ??= branch.depth;
   }

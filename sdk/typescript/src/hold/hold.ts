@@ -2,8 +2,8 @@
 //
 // A service normally prepares its branches before it responds, and a prepared branch accepts no more statements. If the
 // caller asks for a "hold", the service leaves its branches open and returns a "ticket" instead of a receipt. The
-// ticket identifies the "holder" (the process with the open connections) and the "step" (one execution of a call
-// there).
+// process that keeps the connections open is the "holder", and each call that it executes is a "step". A ticket
+// identifies both the holder and the step.
 //
 // For example, a caller creates an order and then adds a line to it:
 //
@@ -159,9 +159,9 @@ export class Hold<Callback> {
     const held = new HeldBranch(branch, turns);
     this.branches.set(pool, held);
 
-    // If the run ends and no OPTIONS request reaches this process, the database's agent terminates the hold's session,
-    // and the driver reports a lost connection. Roll back the rest of the hold then, instead of waiting for its
-    // timeout.
+    // The OPTIONS request that ends the hold may never arrive. In that case, the database's agent terminates the
+    // session after the run has ended, and the driver reports a lost connection. When that happens, roll back the rest
+    // of the hold without waiting for it to expire.
     branch.onRelease = () => {
       pool.slots.free(this);
       if (branch.lost) void this.#mutex.run(async () => this.#isBroken && (await this.#rollBack()));
@@ -217,9 +217,10 @@ export class Hold<Callback> {
   /**
    * Interrupts the current call, and rolls everything back.
    *
-   * The hold may have read a database at an isolation level that prevents lost updates. The rollback ends that
-   * protection, so the run must not write to that database afterwards (see branch/reads.ts). Set `needsReads` to find
-   * out which databases are affected.
+   * The run may continue after the rollback, which risks a lost update. Suppose that a call in this hold read a balance
+   * at an isolation level that prevents lost updates. Once the branch is rolled back, the database can no longer detect
+   * a concurrent change to that balance. The run therefore must not write to that database (see branch/reads.ts). Set
+   * `needsReads` to find out which databases are affected.
    *
    * @returns the affected databases, or undefined if they cannot be determined
    */
@@ -251,9 +252,12 @@ export class Hold<Callback> {
   /**
    * Undoes a step whose ticket was lost or discarded on its way back to the caller.
    *
-   * Branches that the step began stay open with their snapshots, because the caller may still rely on what they read.
-   * For example, the caller calls service X, which reads a row through this service and then responds with 404. The 404
-   * carries no ticket, so the step is undone, but the caller may still base a write on that response.
+   * If the step began a branch, that branch stays open and keeps its snapshot, because the caller may still act on the
+   * data that was read. For example:
+   *
+   * 1. The caller calls service X, and X calls this service to read a row.
+   * 2. X responds with 404 and does not pass on this service's ticket, so the step is undone.
+   * 3. The caller decides to write something because of the 404.
    */
   async #forget(work: HeldWork): Promise<void> {
     // `limit(0, …)` applies the default time limit, after which a hung connection is closed.

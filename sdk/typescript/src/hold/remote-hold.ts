@@ -1,4 +1,4 @@
-// Ends the holds that this process's calls have begun in other services.
+// Prepares or rolls back holds in the services that this process has called.
 //
 // A service with a hold leaves its database transaction open for further calls, and responds with a "ticket" that
 // identifies the work so far. That work cannot commit until it is prepared. After the last call, the library therefore
@@ -82,10 +82,12 @@ export class RemoteHold {
   /**
    * Asks the service to roll back its hold. If that fails, the agents terminate the hold when the run ends.
    *
-   * @param needsReads true if the run will continue after the drop. A later write that is based on data read in the
-   * hold could cause a lost update, so the response lists the databases that the run must no longer write to (see
-   * branch/reads.ts). If this flag is set and the service does not confirm the rollback, the run fails, because that
-   * list is missing.
+   * The run may continue after the drop, which risks a lost update. Suppose that a call in the hold read a balance, and
+   * a later call writes the new balance in a new transaction. That write could overwrite a concurrent update. The
+   * service's response therefore lists the databases that the run must no longer write to (see branch/reads.ts).
+   *
+   * @param needsReads true if the run will continue, and therefore needs that list. In that case, the run fails unless
+   * the service confirms the rollback.
    */
   async drop(sender: Sender, needsReads: boolean): Promise<void> {
     const tickets = new Map([this.firstTicket]);

@@ -19,8 +19,14 @@
 // A savepoint is not quite a transaction: it has no snapshot or isolation level of its own, its SET LOCAL outlives it,
 // and two savepoints cannot be rolled back independently. The code here either hides each difference or fails the run.
 //
-// A statement passes through session.ts, which intercepts BEGIN and COMMIT; overlap.ts, which waits for the connection;
-// savepoint.ts, which sets savepoints; and statement.ts, which sends it. See docs/design/libraries/localtx.md.
+// A statement passes through four files:
+//
+// 1. session.ts intercepts BEGIN and COMMIT.
+// 2. overlap.ts waits for the connection.
+// 3. savepoint.ts sets savepoints.
+// 4. statement.ts sends the statement.
+//
+// See docs/design/libraries/localtx.md.
 
 import type { Branch } from "../branch/branch.js";
 import { Scheduler } from "./overlap.js";

@@ -21,8 +21,9 @@
 //    visible. A write in this position would fail the run, because the transaction's rollback would undo it.
 // 5. The transaction commits. Had it rolled back, query 4 would have been a dirty read, failing the run.
 //
-// If the current transaction has written (it is a "writer"), a statement from an unrelated task waits for it as it
-// would for a lock. If that wait times out, a read runs beside the writer, and a write fails with a conflict.
+// A transaction that has written data is called a "writer". Statements from unrelated async tasks wait for the writer
+// to end, much as they would wait for a lock. If the wait times out, a read goes ahead and runs beside the
+// writer, as in step 4, whereas a write fails with a conflict.
 
 import { isRefusedWrite } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
@@ -224,8 +225,8 @@ export class Scheduler {
    * As long as the request is making progress, that transaction may finish by itself, which avoids any overlap. The
    * statement therefore yields until the request is idle, with no timeout.
    *
-   * The exception is a statement from an unrelated task that is blocked by a writer. Like a lock wait, its wait needs a
-   * timeout, so `#mustWaitFor` handles it instead.
+   * There is one exception: the current transaction is a writer, and the statement comes from an unrelated task. This
+   * resembles waiting for a lock and needs a timeout, so `#mustWaitFor` handles it instead.
    */
   #shouldYieldTo(current: LocalTransaction, job: Job, wait: Wait): boolean {
     const waitsAsForLock = current.written && !this.#isAwaitedByCurrent(job);
@@ -242,9 +243,11 @@ export class Scheduler {
    * Reports whether the current transaction is presumably awaiting this statement, so that waiting would deadlock.
    *
    * The library cannot always tell. If a transaction's code awaits an HTTP call and then queries the pool, the query is
-   * indistinguishable from one sent by a background task that the transaction started. In that case a read is presumed
-   * to be awaited, because it can run beside the transaction. A write is presumed to come from a background task,
-   * because it can succeed only by waiting for the transaction to end.
+   * indistinguishable from one sent by a background task that the transaction started. The library therefore makes the
+   * assumption that lets the query succeed:
+   *
+   * - For a read, it assumes that the transaction is awaiting the result. The read can then run beside the transaction.
+   * - For a write, it assumes a background task. The write then waits for the transaction to end.
    */
   #isAwaitedByCurrent(job: Job): boolean {
     const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.savepoints.current);
@@ -336,8 +339,8 @@ export class Scheduler {
 }
 
 /**
- * Reports whether a statement may run inside another transaction's savepoints. The statement cannot later be rolled
- * back separately from that transaction, so it must have no effect that the application could ask to undo.
+ * Reports whether a statement may run inside another transaction's savepoints. Such a statement cannot be rolled back
+ * on its own, so it qualifies only if it leaves nothing to undo.
  */
 function canRunBeside({ scope, statement }: Job): boolean {
   const hasLastingEffect = statement.traits.has("write") || statement.traits.has("session");

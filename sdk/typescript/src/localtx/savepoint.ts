@@ -1,5 +1,6 @@
 // Maps the application's own ("local") transactions to savepoints in the branch: a commit releases the savepoint, and a
-// rollback returns to it. A "scope" is either a local transaction or a savepoint that the application set inside one.
+// rollback becomes ROLLBACK TO SAVEPOINT. A "scope" is either a local transaction or a savepoint that the application
+// set inside one.
 //
 // Only one local transaction at a time, the "current" one, has savepoints in the database. overlap.ts decides which one
 // that is. A transaction that has nothing to undo can be "suspended", which releases its savepoints so that another
@@ -75,8 +76,8 @@ export class Savepoints {
   start(transaction: LocalTransaction): void {
     this.settings.check(transaction);
 
-    // A transaction is `stale` if, since its first statement, another transaction has committed a write. Above READ
-    // COMMITTED it must not see that write, but on a shared connection it would.
+    // This transaction is `stale` if another one has committed a write since this one ran its first statement.
+    // Isolation levels stricter than READ COMMITTED must hide that write, which is impossible on a shared connection.
     const { isolation } = transaction.mode;
     if (transaction.stale && isolation && isStricter(isolation, "read committed")) {
       throw this.failOverlap(`one running at ${isolation} would see writes that another made after its snapshot`);
@@ -134,8 +135,8 @@ export class Savepoints {
   }
 
   /**
-   * Counts the write toward the warning about too many subtransactions. Also records whether the transaction has locked
-   * rows without modifying any.
+   * Updates the subtransaction count, so that the library can warn if it gets too high. Also records whether the
+   * transaction has locked rows without modifying any.
    */
   #noteWrite(transaction: LocalTransaction, { isLockingRead }: Statement): void {
     if (countSubtransaction(this.statements, transaction)) this.turns.hasManySubtransactions = true;

@@ -110,8 +110,9 @@ export class Session {
         : this.#run(statement, query, { inside, ancestors });
     });
 
-    // When the calling code resumes, it is inside this connection's transaction and the transactions listed in
-    // `inside`. Record which of them are still open, so that the scheduler knows which ones enclose the next statement.
+    // When the application issues its next statement, the scheduler will again need to know which transactions enclose
+    // the calling code. Record them just before that code resumes. They are this connection's transaction and the ones
+    // in `inside`, except for any that have ended in the meantime.
     const resume = () => {
       const open = turns.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
       return turns.ownership.resume(open.map((scope) => scope.transaction));
@@ -307,9 +308,10 @@ export class Session {
     if (this.#released) return;
     this.#released = true;
 
-    // The real connection cannot be discarded yet, because the branch still needs it. If a discarded checkout changed
-    // the session's state, keep the checkout in `sessions` as a record of the change. Statements on later checkouts
-    // then fail instead of inheriting the state, and the real connection is not reused.
+    // The real connection cannot be discarded yet, because the branch still needs it. Any change that this Session
+    // made, such as SET ROLE, therefore stays in effect. If the application discards a Session after such a change,
+    // keep it in `sessions` so that the change is not forgotten. Statements on later checkouts then fail instead of
+    // running with the wrong state, and the real connection is not reused.
     const leave = () => (discard && this.changedState) || sessions.delete(this);
     if (!this.scope && !turns.ended) leave();
 

@@ -49,8 +49,9 @@ export class SharedReads {
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // A local transaction may write even if it contains only SELECTs: users are advised to put a SELECT with side
-    // effects in one. Note that possibility, so that the write is not attributed to the plain reads that follow.
+    // Even a SELECT can write, for example through a view, and users are advised to run such a SELECT in a local
+    // transaction. Every local transaction therefore counts as a possible write. Otherwise the library could blame the
+    // write on the plain reads that follow.
     if (!isAutocommit) statements.noteMayHaveWritten();
 
     // Reuse the savepoint if its RELEASE can still be cancelled and the branch has not written. If `writes` is

@@ -20,7 +20,10 @@ export class LocalTransaction {
   written = false;
   /** Whether the transaction has been counted toward the warning about too many PostgreSQL subtransactions. */
   isSubtransaction = false;
-  /** True if it has locked rows (SELECT FOR UPDATE) but changed none, false if it has changed rows, else undefined. */
+  /**
+   * Whether the transaction has locked rows without changing any, as with SELECT FOR UPDATE. The value is undefined
+   * until the transaction first locks or changes a row.
+   */
   onlyLocked?: boolean;
   /** In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write. */
   counters?: string;

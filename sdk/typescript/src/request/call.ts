@@ -91,9 +91,9 @@ class Call<T> {
         signal,
       });
 
-      // Keep the hold of a failed call too, provided that the call wrote nothing. For example, a caller may create a
-      // resource because a GET returned 404. The database can detect a conflicting change only if the read and the
-      // later write run in the same database transaction.
+      // If a call failed without writing anything, keep its hold open, because the caller may act on what it read. For
+      // example, a caller may create a resource because a GET returned 404. The database can detect a conflicting
+      // change only if the read and the later write run in the same database transaction.
       if (response.status < 400 || !this.#wrote) this.#keep();
       if (response.status < 400 && this.#wrote) request.effects.noteRemoteWrite(scopes, response);
 
@@ -117,8 +117,9 @@ class Call<T> {
         );
       }
 
-      // Roll back the holds that were not kept. If the run continues, ask the services which databases those holds
-      // read. A later write to one of them would run in a new branch, and could therefore lose an update.
+      // Roll back the holds that were not kept. If the run continues, it might write a value based on data that was
+      // read in one of those holds. The write would run in a new branch, where the database could not detect a lost
+      // update. To guard against this, ask each service which databases it read.
       const runContinues = !request.failure && !request.ended;
       await Promise.all(this.#holds.map((hold) => hold.drop(request.sender, runContinues)));
       unlock?.();
@@ -229,8 +230,9 @@ class Call<T> {
 
     // A returned ticket is valid only if the request asked for holds and the ticket identifies a holder process.
     //
-    // The ticket must also not replace the placeholder BUSY. When service A calls B, A sends BUSY in place of its own
-    // ticket. No other request can use A's hold until B responds, so B cannot have obtained a new ticket for it.
+    // A response also must not return a ticket for a hold that is in use. Suppose that service A calls service B. A
+    // sends the placeholder BUSY instead of its own ticket, because its hold is in use until B responds. B therefore
+    // cannot have obtained a new ticket for A's hold, and any such ticket in B's response is invalid.
     const tickets = [...(receipts?.tickets ?? [])];
     const ticketsAreValid = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);

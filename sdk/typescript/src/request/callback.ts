@@ -1,8 +1,9 @@
 // Stores and runs the callbacks registered with afterCommit and afterRollback.
 //
-// A callback normally waits for the outcome of the distributed transaction. If it was registered inside one of the
-// application's own ("local") transactions and that local transaction rolls back, the outcome counts as a rollback for
-// that callback. When no distributed transaction is active, callbacks wait for the ORM's ordinary transaction instead.
+// A callback normally waits for the outcome of the distributed transaction. However, it may be registered inside one of
+// the application's own ("local") transactions. If that local transaction rolls back, the callback is treated as if the
+// whole distributed transaction had rolled back. When no distributed transaction is active, callbacks wait for the
+// ORM's ordinary transaction instead.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";

@@ -68,8 +68,9 @@ export async function waitForCallbacks(): Promise<void> {
 
 /**
  * Registers a callback to run after the global commit, unless an enclosing local transaction or savepoint rolls back.
- * If a local transaction rolls back and the library cannot tell whether the callback was registered inside it or by a
- * concurrent task, the run fails.
+ *
+ * When a request runs tasks concurrently, the library cannot always tell whether a callback was registered inside a
+ * particular local transaction. If it cannot tell, and that transaction rolls back, the run fails.
  *
  * Callbacks run outside the transaction, in order and at most once, and their errors become process warnings. Execution
  * is best effort: if the outcome remains unknown or the process dies, the callbacks never run. Put work that must not
@@ -95,9 +96,9 @@ export function afterCommit(callback: () => unknown): Promise<unknown> {
  * Every retry registers its own callbacks, and a service's callbacks may run while the next retry is already in
  * progress.
  *
- * If an enclosing local transaction rolls back but the run commits, the callback runs after that commit. Wherever
- * `afterCommit` would run its callback immediately, this function does nothing. In all other respects, the two behave
- * alike.
+ * If an enclosing local transaction rolls back but the run commits, the callback runs after that commit. If there is no
+ * transaction to wait for, this function does nothing, whereas `afterCommit` runs its callback immediately. In all
+ * other respects, the two functions behave alike.
  */
 export function afterRollback(callback: () => unknown): void {
   addCallback(callback, "rollback");
@@ -119,9 +120,9 @@ function addCallback(callback: () => unknown, after: Ending): boolean {
 }
 
 /**
- * Declares that the handler neither reads nor modifies rows written by other calls in the same run, for example when
- * there is one call per order item. Each call then gets its own branch. Without this declaration, opening a second
- * branch in the same database fails with `second-call`.
+ * Declares that the handler neither reads nor modifies rows written by other calls in the same run. For example, a
+ * caller might make one call per order item, with each call touching only that item's rows. Each independent call gets
+ * its own branch. Without this declaration, opening a second branch in the same database fails with `second-call`.
  *
  * Independent calls can block on each other's locks, can lose updates, and cannot see each other's writes. The
  * transaction's `hold` option has none of these risks.

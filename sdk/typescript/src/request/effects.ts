@@ -42,9 +42,13 @@ export class Effects {
   }
 
   /**
-   * Called when the request is about to succeed. Drops the callbacks that a local rollback has cancelled. Also fails
-   * the request if the application believes that a remote write did not happen: either the call appeared to fail while
-   * its response was being read, or the local transaction around the call was rolled back.
+   * Called when the request is about to succeed. Drops the callbacks that a local rollback has cancelled.
+   *
+   * It also fails the request if a remote write would commit when the application expects it to be discarded. This can
+   * happen in two ways:
+   *
+   * - The application got an error while reading the response, so the call appeared to fail.
+   * - The application rolled back the local transaction in which it made the call or added the payload.
    */
   endWork(): void {
     const { failures } = this.turns;

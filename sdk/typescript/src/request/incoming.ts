@@ -86,8 +86,8 @@ export class JoinedRequest implements IncomingRequest {
   #handlerFailed = false;
 
   /**
-   * `call` is the request's signature, which is needed to sign the response. `service` is the registry of holds, which
-   * only a named service has.
+   * `call` is the request's signature, which is needed to sign the response. `service` is the registry of holds. It is
+   * undefined if the `serviceName` option is not set.
    */
   constructor(
     readonly request: Request,
@@ -160,9 +160,9 @@ export class JoinedRequest implements IncomingRequest {
       );
     }
 
-    // A handler that threw gets this far only if it wrote nothing, so normally no branch would be prepared. A
-    // serializable run, however, prepares even read-only branches. Roll back instead, because a failed handler's
-    // branches must never be prepared.
+    // A failed handler's branches must never be prepared. If the handler threw, the check above has shown that its
+    // branches are read-only, and `#prepare` normally skips such branches. In a serializable run, however, it would
+    // prepare them too, so roll them back here.
     if (this.#handlerFailed && request.serializable && !request.hold) return this.#endAfterFailure();
 
     if (!request.hold) return this.#prepare();
@@ -173,10 +173,12 @@ export class JoinedRequest implements IncomingRequest {
    * Ends a request with an error status, and undoes its writes.
    *
    * The request's reads still matter: the caller may, for example, create a resource because this request returned 404.
-   * In a hold, the database transaction therefore stays open, so that the read and the write share it. Without a hold,
-   * the transaction is rolled back, which ends any protection against lost updates that its isolation level gave those
-   * reads. The response header lists the affected databases, so that the caller's library can fail the run if it writes
-   * to one of them.
+   * There are two cases:
+   *
+   * - In a hold, the database transaction stays open, so that the later write runs in the same transaction as the read.
+   * - Without a hold, the transaction is rolled back. The database then cannot detect a lost update, even at an
+   *   isolation level that normally would. The response header lists the databases that were read at such a level. If
+   *   the run writes to one of them, the caller's library fails the run.
    */
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
@@ -245,8 +247,8 @@ export class JoinedRequest implements IncomingRequest {
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
 
-    // Warn if the request used enough subtransactions to slow down PostgreSQL. The warning cannot be logged earlier,
-    // because it is deduplicated by route, and the matched route is not known until now.
+    // Warn if the request used so many subtransactions that it could slow down PostgreSQL. The warning cannot be logged
+    // earlier, because it is deduplicated by route, and the matched route is not known until now.
     if (this.request.turns.hasManySubtransactions) {
       const { method, path } = this.head;
       this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);

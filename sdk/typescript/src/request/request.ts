@@ -153,7 +153,10 @@ export class Request {
     return this.turns.ended;
   }
 
-  /** Whether the run may have prepared branches because this request has made a call or attempted a prepare. */
+  /**
+   * Whether this request has called a service or tried to prepare a branch. In either case, prepared branches may
+   * exist.
+   */
   get exposed(): boolean {
     return this.sender.madeCall || this.#databaseBranches.some((branch) => branch.mayBePrepared);
   }
@@ -353,10 +356,10 @@ export class Request {
     this.#stopWork();
     await this.#eachHeld((held) => held.rollBackCall());
 
-    // The writes that this call made in other services must be undone too. A ticket covers both the reads and the
-    // writes of a service, so the only way to undo the writes is to discard all the receipts and tickets that those
-    // services returned. Set `hasUnvalidatedReads`, because a serializable run can then no longer check those services'
-    // reads for conflicts.
+    // The writes that this call made in other services must be undone too. The only way to do that is to discard all
+    // the receipts and tickets that those services returned. A ticket does not separate writes from reads, so the
+    // services' reads are discarded as well. Set `hasUnvalidatedReads` to record that a serializable run can no longer
+    // check those reads for conflicts.
     if (this.effects.hasRemoteWrites) {
       this.sender.hasUnvalidatedReads = true;
       this.sender.receipts.clear();
@@ -373,8 +376,8 @@ export class Request {
    * Prepares the holds that this request began in other services, and then the request's own branches. Call `endWork`
    * first.
    *
-   * If the run qualifies for a one-phase commit, this commits instead. It then throws only if nothing was committed,
-   * and otherwise leaves the outcome in `onePhase`.
+   * If the run qualifies for a one-phase commit, this method commits the branch instead of preparing it. In that case,
+   * an exception means that nothing was committed. If the method returns normally, `onePhase` contains the outcome.
    */
   async prepare(): Promise<void> {
     await this.remoteHolds.prepare();
@@ -408,9 +411,9 @@ export class Request {
   }
 
   /**
-   * The branch whose outcome a service polls in order to run its callbacks. This branch must be prepared even if it
-   * only read. Prefer a branch that wrote, because a read-only one may be on a read replica, which cannot prepare
-   * transactions.
+   * The branch that a service polls to learn the transaction's outcome, so that it can run its callbacks. This branch
+   * must be prepared even if it is read-only. Prefer a branch that wrote, because a read-only one may be on a read
+   * replica, which cannot prepare transactions.
    */
   get #watched(): Branch | undefined {
     if (this.role !== "service" || this.effects.callbacks.length === 0) return undefined;

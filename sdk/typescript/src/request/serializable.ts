@@ -28,9 +28,13 @@ import type { Route } from "./route.js";
  * if it was missing or invalid. `source` describes the call for the error message.
  */
 export function checkConfirmation(sender: Sender, { response, receipts }: Answer<unknown>, source: string): void {
-  // The library discards the work of a failed call, which voids any confirmation that came with writes. A service never
-  // reports writes with an error status, but a gateway may have changed the status. The header reports writes if it
-  // contains receipts, or if it contains tickets (tokens that identify holds) and is not marked read-only.
+  // Ignore the confirmation if the response reports writes but has an error status. A service never sends that
+  // combination itself, but a gateway may have changed the status. The library then treats the call as failed and
+  // discards its work, so the confirmation no longer applies.
+  //
+  // The header reports writes in two cases:
+  // - It contains receipts.
+  // - It contains tickets (tokens that identify holds), and is not marked read-only.
   const hasWrites = receipts && (receipts.words[0] !== "none" || (receipts.tickets.size > 0 && !receipts.readOnly));
   const workIsDiscarded = response.status >= 400 && hasWrites;
   if (receipts?.serializable && !workIsDiscarded) return;
@@ -59,9 +63,10 @@ function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
     );
   }
 
-  // A hold normally keeps a failed call's branch open, so list the exceptions: holds are disabled in the service, the
-  // call is part of a cycle (A calls B, which calls back into A), or the service had to roll back work in downstream
-  // services.
+  // A hold normally keeps a failed call's branch open. The advice lists the cases in which it cannot:
+  // - Holds are disabled in the service.
+  // - The call is part of a cycle: A calls B, which calls back into A.
+  // - The service had to roll back work in downstream services.
   return (
     "Return the call's error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the " +
     "call loops back to a waiting service, or if its own calls have written data"

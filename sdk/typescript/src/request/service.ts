@@ -127,9 +127,11 @@ export class Service {
   }
 
   /**
-   * Returns the reply to a request that ends one of this service's holds or belongs to another replica, and undefined
-   * for any other request. `receive` handles these requests too. However, CORS or authentication middleware that runs
-   * before `receive` could answer them first, so call this method ahead of any such middleware.
+   * Returns a reply if the request ends one of this service's holds, or if its hold is open in another replica.
+   * Otherwise, returns undefined.
+   *
+   * Call this method before any CORS or authentication middleware. `receive` also handles both kinds of request, but
+   * such middleware could respond before `receive` is called.
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
     // Tickets have the form NAME@HOLDER.STEP. Skip headers without an "@", to avoid verifying every signature both here
@@ -196,9 +198,9 @@ export class Service {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
 
-    // The run may continue after the drop, and write a value based on what the hold read. The rollback ends any
-    // protection that those reads had against lost updates, so the reply lists the databases that the run must no
-    // longer write to. If they cannot be determined, the run must fail.
+    // The run may continue after the drop, and write a value based on data that was read in the hold. Once the hold is
+    // rolled back, the database can no longer detect whether that write causes a lost update. The reply therefore lists
+    // the affected databases, and the run must not write to them. If the list is unavailable, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
       const reason = "the hold has ended, but its reads are unknown";

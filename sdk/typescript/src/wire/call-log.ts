@@ -49,9 +49,14 @@ export class CallLog {
     // An earlier call to the same host got no response, so this call is probably the HTTP client's retry.
     if (others.some((call) => call.host === second.host && lostResponse(call))) return REPEATED;
 
-    // No known call has used the database. That is conclusive only if the log covers the whole run: this request is the
-    // caller, all other calls have finished, and the failing service is a `leaf` (it made no calls and used at most one
-    // pool). If no other work could have opened the first branch either, this call must have been delivered twice.
+    // No other call in the log reports using the database, so this call may have been delivered twice. Suggest that
+    // only if the log covers the whole run, which requires all of the following:
+    // - This request is the caller.
+    // - All its other calls have finished.
+    // - The failing service is a leaf: it made no calls, and used at most one pool.
+    //
+    // Even then, the existing branch may belong to the caller itself, or to a call that did not report it. If either is
+    // possible, the advice also mentions a shared database.
     const seesWholeRun = own.inCaller && second.receipts?.leaf && others.every(({ ended }) => ended);
     if (!seesWholeRun) return undefined;
     return own.usedPool || others.some(mayHideBranch) ? REPEATED_OR_SHARED : REPEATED;
@@ -82,9 +87,11 @@ function mayHideBranch({ receipts }: LoggedCall): boolean {
 }
 
 /**
- * Returns advice for two calls that used the same database. Different service names prove that two services share the
- * database only if neither made calls of its own. Otherwise both may have called the same third service, in which case
- * a hold solves the problem.
+ * Returns advice for two calls that used the same database.
+ *
+ * Suppose that the calls went to two different services, A and B. If neither service made calls of its own, A and B
+ * must share the database. Otherwise both may have called a third service that uses the database, in which case a hold
+ * solves the problem.
  */
 function adviceForPair(first?: Receipts, second?: Receipts): string {
   if (first?.leaf && second?.leaf && first.service !== second.service) {

@@ -5,10 +5,11 @@
  *
  * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster refused,
  *   for example after a database failover. No retries are left.
- * - `second-call`: the run tried to use a database that it had already used in a separate database
- *   transaction. If both uses are calls to one service, set the transaction's `hold` option. If two services, or a
- *   service and the caller, share the database, let one of them do the work, or declare both independent if they share
- *   no rows.
+ * - `second-call`: the run tried to open a second branch in a database that it had already used. The fix depends on the
+ *   cause:
+ *   - If the run called one service twice, set the transaction's `hold` option.
+ *   - If a service shares the database with another service or with the caller, let one of them do all the work.
+ *     Alternatively, declare both independent, but only if they share no rows.
  * - `missing-receipt`: a call succeeded without returning receipts, so the service may have committed its work outside
  *   the transaction.
  * - `rollback-only`: the transaction is not allowed to commit for some other reason, which the message gives.

@@ -74,8 +74,9 @@ export class Failures {
   }
 
   /**
-   * Returns the failure to throw in place of the error that ended the run, if any. If the only failure is that a nested
-   * function threw, the application's own error is kept.
+   * Decides what to throw when a run ends with `error`. Returns the recorded failure, which normally takes precedence,
+   * or undefined to keep `error`. The application's own error is kept if the run failed only because a nested function
+   * threw.
    */
   overriding(error: unknown): ConcordatError<FailureKind> | undefined {
     const isOwnError = this.failure === this.#nestedFunctionFailure && error !== this.failure;

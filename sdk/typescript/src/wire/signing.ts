@@ -1,5 +1,6 @@
-// Signs and verifies the request and response headers. Neither is trusted without a signature: the sender of a
-// transaction header decides whether a request's writes commit, and a receipts header decides what the caller commits.
+// Signs and verifies the request and response headers. Both need a signature, because they control what commits.
+// Whoever sends the transaction header in a request gets to decide whether that request's writes commit. The receipts
+// header in a response tells the caller which branches to commit.
 //
 // Signatures are HMAC-SHA256, with a key that callers and services share. A response's signature also covers the
 // request's signature, so a response cannot be replayed for another call.
@@ -24,7 +25,7 @@ export interface RunParameters {
   lockTimeout: number;
   /** When the run times out, as Unix time according to the caller's clock. */
   expires: number;
-  /** The caller has asked for a transaction that is serializable across databases (L17). */
+  /** The caller has asked for a transaction that is serializable across databases (see docs/design/serializable.md). */
   serializable?: boolean;
   /**
    * Present if services should keep their database transactions open between calls (holds). It contains one ticket (a

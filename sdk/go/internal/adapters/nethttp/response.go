@@ -244,10 +244,12 @@ func (b *bufferedResponse) close() {
 	b.state = passing
 	b.status = 0
 
-	// The recovery middleware could respond with status 200. Combined with a receipts header of "none", that would tell
-	// the caller that the call succeeded with nothing to commit. To prevent that, send the header only if it reports
-	// that the run has failed. Omitting it is safe: the caller treats an error status as a failed call, and fails the
-	// run if a successful response lacks the header.
+	// The recovery middleware could respond with status 200. If the receipts header then said "none", the caller would
+	// conclude that the call had succeeded with nothing to commit. The header is therefore omitted, except to report
+	// that the run has failed.
+	//
+	// Omitting the header is safe. If the status is an error, the caller treats the call as failed. If the status
+	// indicates success, the caller notices that the header is missing and fails the run.
 	b.Header().Del(wire.ReceiptsName)
 	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.incoming.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {

@@ -335,8 +335,8 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 		})
 	}
 
-	// A statement from an earlier checkout was prepared on the pool rather than on a sql.Conn, so it may run on any
-	// real connection.
+	// If a statement has outlived the checkout in which it was prepared, it must belong to the pool rather than to a
+	// sql.Conn. It can therefore run on any real connection.
 	if s != nil && c.borrowed == nil && s.loan != c.loans {
 		prepared, err := s.shared.get(ctx, c.db, text)
 		if err != nil {

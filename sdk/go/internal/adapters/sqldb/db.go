@@ -20,8 +20,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// Wrap returns a pool that executes each statement in the run, if any, that the statement's context carries. Wrap calls
-// configure to set the options, and panics if an option is invalid or the driver is unsupported.
+// Wrap returns a pool that can take part in runs. If a statement's context belongs to a run, the pool executes the
+// statement in that run. Wrap calls configure to set the options, and panics if an option is invalid or the driver is
+// unsupported.
 func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	request.HasWrapped.Store(true) // a service that wraps no pool or client is reported as misconfigured
 

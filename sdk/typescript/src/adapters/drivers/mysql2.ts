@@ -105,7 +105,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       if (typeof callback === "function") process.nextTick(callback);
     };
 
-    // If the pool has resetOnRelease, the application relies on the release to clear the session.
+    // With resetOnRelease, the application expects the session to be reset whenever it releases a connection.
     const resets = (connection.config as { pool?: mysql.Pool }).pool?.config.resetOnRelease;
 
     return {

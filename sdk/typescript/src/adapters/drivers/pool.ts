@@ -67,8 +67,8 @@ export function join<Connection extends EventEmitter>(
   application.hasWrapped = true;
 
   // The interface through which branches use the real pool. Its methods run with an empty async context, because any
-  // socket that they open would otherwise retain the current request's context permanently. `slots` limits how many
-  // connections holds may occupy.
+  // socket that they open would otherwise retain the current request's context permanently. `slots` limits the number
+  // of connections that can be reserved for holds.
   const source: Pool<Connection> & LimitedPool = {
     ...driver,
     participant,

@@ -56,10 +56,10 @@ class Middleware:
         self._options = options
         self._is_configured = self._has_started = False
 
-        # Starlette constructs its middleware on the event loop, during lifespan startup. A server takes an exception at
-        # that point to mean that the lifespan protocol is unsupported, and starts anyway. To avoid that, suppress the
-        # error if an event loop is running. ``_start`` will raise it again, and ``_lifespan`` will report a failed
-        # startup.
+        # A configuration error should stop the server from starting. However, Starlette constructs its middleware on
+        # the event loop, during lifespan startup. If the constructor raised then, the server would assume that the
+        # application does not support the lifespan protocol, and would start anyway. The error is therefore suppressed
+        # if an event loop is running. ``_start`` raises it again, and ``_lifespan`` reports that startup failed.
         try:
             self._configure()
         except Exception:
@@ -98,8 +98,8 @@ class Middleware:
         try:
             self._start(scope)
         except Exception as error:
-            # Report the failure explicitly. A server takes a bare exception to mean that the lifespan protocol is
-            # unsupported, and starts anyway.
+            # Report the failure explicitly. If we only raised, the server would assume that the lifespan protocol is
+            # unsupported, and would start anyway.
             await receive()
             await send({"type": "lifespan.startup.failed", "message": f"concordat: {error}"})
             raise

@@ -96,8 +96,9 @@ class Connection:
         savepoint. A driver operation that came first would run outside the branch and commit immediately. This method
         therefore performs the same setup as if ``statement`` were about to run.
         """
-        # With asyncpg, SQLAlchemy sends BEGIN only with its first statement. Until then, an application that uses the
-        # driver directly expects autocommit, so the operation must not become part of a local transaction.
+        # With asyncpg, SQLAlchemy delays BEGIN until it runs the transaction's first statement. If the application uses
+        # the driver directly before that statement, the operation normally runs in autocommit mode. To match that
+        # behavior, keep such an operation out of the open local transaction.
         is_unused = not (self._transaction and self._transaction.last_statement)
         with self.statement(statement, autocommit=is_unused and "asyncpg" in type(self._driver).__name__):
             pass
@@ -321,10 +322,12 @@ class Cursor:
             self._cursor.close()
             return
 
-        # In MariaDB and MySQL, a statement such as CALL can return several results, and the driver reads the remaining
-        # ones on close. The ORM would swallow an error in one of those results, so the library must fail the run
-        # itself. The branch's lock is taken only with blocking drivers, because an async driver's lock must be awaited,
-        # and SQLAlchemy may close the cursor from code that cannot await.
+        # In MariaDB and MySQL, a statement such as CALL can return several results. The driver reads any unread results
+        # when the cursor is closed. If one of them is an error, the ORM would swallow it, so the library must fail the
+        # run itself.
+        #
+        # With an async driver, skip the branch's lock. The lock would have to be awaited, and SQLAlchemy may close the
+        # cursor from code that cannot await.
         with branch.lock if branch.database.blocks else nullcontext():
             try:
                 self._cursor.close()

@@ -206,8 +206,8 @@ class _Transport:
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
         """Build the request to send. Leave the original unchanged, as the application may reuse it outside the run."""
-        # To end a hold, send an empty OPTIONS request. Otherwise, overwrite the new object's attributes to make it a
-        # copy of the application's request.
+        # Start with an empty OPTIONS request, which is what ends a hold. For an ordinary call, turn it into a copy of
+        # the application's request by overwriting its attributes.
         sent = type(request)("OPTIONS", request.url)
         if not transmission.ends_hold:
             vars(sent).clear()

@@ -81,7 +81,9 @@ class Branch(ABC):
     # Consecutive simple SELECTs may share a savepoint, which saves round trips.
     shares_reads = False
     keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
-    cached_subtransactions: int | None = None  # beyond this many savepoints with writes, other sessions slow down
+    # The number of subtransactions (savepoints that contain writes) that the database caches per transaction. If a
+    # branch exceeds this number, other sessions slow down.
+    cached_subtransactions: int | None = None
 
     def __init__(self, state: RunState, database: Database, step: int | None) -> None:
         """``step`` is the index of the current call within its hold, or None if the branch will not be held."""
@@ -136,9 +138,9 @@ class Branch(ABC):
         self.unrestorable_session = ""  # error text, set if a call has changed the session irreversibly
         self._steps: list[int] = []  # the steps that have an open savepoint on this connection
         self._in_call = False  # the current call has set its savepoint
-        # True if the current call rolled back a local transaction that locked rows but changed none, for example by
-        # closing an ORM session after SELECT FOR UPDATE. PostgreSQL then releases the locks, so a write in a later call
-        # could overwrite a concurrent update.
+        # True if the current call locked rows and then rolled back without changing any. This happens, for example,
+        # when a handler closes its ORM session after SELECT FOR UPDATE. In PostgreSQL, the rollback releases the locks,
+        # so a write in a later call could overwrite a concurrent update.
         self.rolled_back_locking_read = False
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
@@ -488,9 +490,9 @@ class Branch(ABC):
     def keep_settings(self, statement: Statement) -> None:
         """Tell the database that a statement changed session settings on purpose.
 
-        Concordat's routines would otherwise reject the change as a side effect of one of the application's stored
-        functions. This call is needed even if ``tracks_settings`` is False, because every prepare checks for unexpected
-        changes to ``role`` and ``search_path``.
+        Otherwise, Concordat's routines would assume that a stored function had changed the settings as a side effect,
+        and would reject the change. This call is needed even if ``tracks_settings`` is False, because every prepare
+        checks for unexpected changes to ``role`` and ``search_path``.
         """
         return None
 
@@ -499,9 +501,10 @@ class Branch(ABC):
         return None
 
     def hide_settings(self) -> None:
-        """Suspend the local transaction's settings, such as its role, without fetching their values.
+        """Temporarily revert the local transaction's settings, such as its role.
 
-        Rolling back to an earlier savepoint restores the settings.
+        Unlike ``suspend_settings``, this does not fetch their values. To bring the settings back, roll back to an
+        earlier savepoint.
         """
         return None
 
@@ -644,11 +647,12 @@ class Branch(ABC):
         return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
 
     def note_protected_reads(self) -> None:
-        """Record whether the branch that just ended read at a level that prevents lost updates.
+        """After the branch ends, record whether a later write to its database could cause a lost update.
 
-        Such reads are called *protected*. The protection ends with the branch. For example, if this call read a balance
-        and a later call in the run wrote a new balance, a deposit made in between would be lost. This method records
-        the participant, so that a later write to it fails the run (L3).
+        Suppose this call reads a balance at an isolation level that prevents lost updates. Such a read is called
+        *protected*, but the protection lasts only as long as the branch. If a later call writes a new balance, it could
+        overwrite a deposit made between the two calls. This method therefore records the database's participant name,
+        so that the run fails if it later writes to that database (L3).
         """
         state = self.state
 

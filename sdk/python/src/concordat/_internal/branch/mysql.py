@@ -172,9 +172,9 @@ class MySQLBranch(Branch):
         self.is_open = True
 
         if self.step is not None or self.state.header.serializable:
-            # A branch that stays open between calls, or is serializable, must keep its read locks and snapshot. Rolling
-            # back to a savepoint releases both if the savepoint was set before any table was accessed, so hold_branch
-            # accesses a table first.
+            # Held and serializable branches must keep their read locks and their snapshot. However, if a savepoint is
+            # set before the transaction has accessed any table, rolling back to it discards the locks and the snapshot.
+            # To avoid this, call hold_branch, which accesses a table before any savepoint is set.
             with self.breaking_on_error():
                 self.query(self._call("hold_branch()"))
 

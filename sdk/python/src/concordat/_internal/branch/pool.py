@@ -51,10 +51,10 @@ class Database:
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         # The participant name to use in failure reports: as configured, or else as last returned by the database.
         self.reported_participant = participant or ""
-        # Set once the database reports that an administrator has listed settings, such as a tenant id, that the
-        # application's stored functions may change. Every later branch then tracks those settings, so that a change
-        # does not leak into the next local transaction. The flag is an Event rather than a bool, so that copies of this
-        # object share it.
+        # The application's stored functions may change settings, such as a tenant id. An administrator can list those
+        # settings in the database, and this flag is set once the database reports that it has such a list. Every later
+        # branch then tracks the settings, so that a change does not leak into the next local transaction. The flag is
+        # an Event rather than a bool, so that copies of this object share it.
         self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:
@@ -82,7 +82,11 @@ class Database:
         return threading.RLock()
 
     def worker(self) -> object:
-        """Return the current thread or task, so that it never waits for a local transaction that only it can end."""
+        """Return the current thread or task.
+
+        A statement sometimes waits for another local transaction to end. If both run on the same thread or task, that
+        transaction cannot end during the wait. The library uses this value to detect that case and skip the wait.
+        """
         return threading.current_thread()
 
     def wait(self, future: futures.Future[None], seconds: float) -> None:

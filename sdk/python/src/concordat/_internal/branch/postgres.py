@@ -97,8 +97,8 @@ class PostgresBranch(Branch):
     _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
 
     _uses_session_locks = False  # a statement has explicitly acquired or released a session lock
-    # True once the batch containing transfer_locks and the prepare or commit has been sent. Even if that batch fails,
-    # it may have ended the transaction.
+    # True once the call to transfer_locks has been sent. It goes in the same batch as the prepare or commit, so the
+    # transaction may have ended by now, even if that batch failed.
     _transferred_locks = False
     _kept_locks = ""  # the last result of the routine keep_locks
     _locks_changed = False  # a session lock may have been acquired or released since keep_locks last ran
@@ -125,8 +125,9 @@ class PostgresBranch(Branch):
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""
         try:
-            # List the exempt locks before the application takes a transaction-level advisory lock. In pg_locks, the new
-            # lock would look like a session-level one, and be mistaken for an exempt lock.
+            # If the statement takes a transaction-level advisory lock, look up the exempt locks first. The pg_locks
+            # view does not distinguish transaction-level from session-level locks, so a later lookup would wrongly
+            # include the new lock.
             if statement.names_transaction_lock:
                 self._find_exempt_locks()
             if statement.names_session_lock or self._locks_changed:
@@ -208,9 +209,11 @@ class PostgresBranch(Branch):
         if wrote and self._lost_locks and self._call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-        # Remember whether a local rollback in this call released row locks. Ignore failed calls, because the caller
-        # does not expect their locks to last. Here, ``wrote`` is equivalent to success, since a locking read counts as
-        # a write.
+        # Remember whether a local rollback in this call released row locks. Skip failed calls, because the caller does
+        # not expect them to keep their locks.
+        #
+        # Checking ``wrote`` tells us whether the call succeeded. It is always False for a failed call. It is True for
+        # any successful call that locked rows, because a locking read counts as a write.
         if wrote and self.rolled_back_locking_read:
             # REPEATABLE READ and SERIALIZABLE prevent lost updates even without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
@@ -373,9 +376,10 @@ class PostgresBranch(Branch):
     def _roll_back(self) -> None:
         self._end_transaction()
 
-        # The check in ``_validation`` runs after the prepare, so a branch that fails it is still prepared, and blocks
-        # other serializable branches. The run has failed, so the branch can safely be rolled back without waiting for
-        # the agent. Ignore errors, because there is nothing to roll back if the prepare itself failed.
+        # A serializable branch is checked for conflicts after it has been prepared (see ``_validation``). If the check
+        # fails, the prepared transaction remains and blocks other serializable branches. The run can no longer commit,
+        # so it is safe to roll that transaction back now instead of waiting for the agent. Ignore errors, because there
+        # is nothing to roll back if the prepare itself failed.
         if self.receipt and self.state.header.serializable:
             with suppress(Exception):
                 self._end_prepared("ROLLBACK")

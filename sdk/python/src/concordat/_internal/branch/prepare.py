@@ -31,8 +31,9 @@ def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -
         if branch.is_open:
             branch.send_prepare()
 
-            # If the branch only read, it has now ended, and its isolation level no longer prevents lost updates. Record
-            # that, so that a later call in the run cannot write to this database.
+            # A branch that only read has now ended, so another transaction could change the rows that it read. A later
+            # call in this run could then overwrite that change. If the branch's isolation level was meant to prevent
+            # such lost updates, record that the run must not write to this database.
             branch.note_protected_reads()
 
 

@@ -18,11 +18,12 @@ CONFLICTS: dict[object, str] = {
 # The database cannot take part right now. MariaDB and MySQL drivers report every SIGNAL from a routine as 1644.
 NOT_READY = ("YC002", 1644)
 REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
-# Not a failure: the database has settings to monitor, so the branch must begin again and call remember_settings first.
+# An administrator has listed settings that the application's stored functions may change. This is not a failure. The
+# library must begin the branch again, this time calling remember_settings first to save their values.
 LISTS_SETTINGS = "YC006"
 # Concordat's stored routines are missing, or this user may not call them.
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
-# The prepared branch no longer exists, because the agent has settled it or (55000) is doing so right now.
+# The agent has already settled the prepared branch. In the case of 55000, the agent is still settling it.
 SETTLED_BY_AGENT = {"42704", "55000", 1397}
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 # The application tried to commit the branch itself.

@@ -51,7 +51,8 @@ class RunState:
 
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
-        # True if a branch has written in enough savepoints to slow down PostgreSQL. This triggers a warning.
+        # True if a branch has so many subtransactions (savepoints that contain writes) that PostgreSQL may slow down.
+        # The library then logs a warning.
         self.has_many_subtransactions = False
         # The databases that this run must no longer write to. Each was read at an isolation level that prevents lost
         # updates, in a branch that has since ended. A write in a new branch could overwrite a concurrent update without
@@ -102,8 +103,10 @@ class RunState:
         """Return whether to raise the run's failure in place of the transaction function's own exception.
 
         The recorded failure is usually the root cause, as when an ORM has wrapped a deadlock error. The application's
-        exception is kept if the only failure is that a nested function raised, or if the exception does not derive from
-        Exception, as with CancelledError and SystemExit.
+        exception is kept in two cases:
+
+        - The run failed only because a nested function raised an exception.
+        - The exception does not derive from Exception. Examples are CancelledError and SystemExit.
         """
         return self.failure is not None and not self._failed_in_nested_function and isinstance(raised, Exception)
 

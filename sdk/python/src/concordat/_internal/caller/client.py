@@ -107,21 +107,29 @@ class Client:
             max_retries: The maximum number of retries. 0 disables retries, and None retries until the deadline.
             hold: Let services keep their database transactions open between calls, so that the function can call a
                 service several times and read its own writes. Concurrent calls are sent one at a time.
-            one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit there directly, without
-                a prepare and without the cluster. This is about twice as fast. The option has no effect in a nested
-                transaction, in test mode, or if the run calls a service, adds a payload, is serializable or has an
-                ``id``. ``Result.one_phase`` reports whether the run committed in one phase. The cluster keeps no record
-                of a one-phase commit, so the transaction does not appear in ``get``, the console or the list of lost
-                commits. After a database failover, nothing stops the commit from going to a former primary that is
-                still running. If the response to the commit is lost, no callback runs, and you must check the data to
-                learn the outcome.
-            isolation: The isolation level in the caller's own databases, such as "READ COMMITTED". "SERIALIZABLE" makes
-                the transaction serializable across all its databases, relative to other transactions at that level.
-                Every route that the function calls must declare that level too. Serializable transactions conflict more
-                often, so allow retries, and trust their reads only after the commit. Set ``hold`` if a serializable
-                transaction must continue after a failed call, or use the same database in two calls. RollbackOnlyError
-                is raised if a serializable transaction uses a payload, a read replica or the ``independent`` option, or
-                is nested in a transaction with weaker isolation. See docs/guides/isolation.md for the exact guarantees.
+            one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit directly in that
+                database, without preparing or contacting the cluster. This is about twice as fast. ``Result.one_phase``
+                reports whether the run committed this way.
+
+                The option is ignored in nested transactions and in test mode. It is also ignored if the run calls a
+                service, adds a payload, is serializable or has an ``id``.
+
+                Bypassing the cluster has three drawbacks. First, the transaction does not appear in ``get``, the
+                console or the list of lost commits. Second, after a database failover, the commit could go to a former
+                primary that is still running. Third, if the response to the commit is lost, no callback runs, and you
+                must check the data to learn the outcome.
+            isolation: The isolation level in the caller's own databases, such as "READ COMMITTED".
+
+                "SERIALIZABLE" applies to all of the transaction's databases: serializable transactions behave as if
+                they ran one at a time. Every route that the function calls must declare that level too. See
+                docs/guides/isolation.md for the exact guarantees.
+
+                Serializable transactions conflict more often, so allow retries. Wait until the transaction has
+                committed before you rely on any data that the function read. Set ``hold`` if the function needs to
+                continue after a failed call, or if two of its calls use the same database.
+
+                A serializable transaction cannot use a payload, a read replica or the ``independent`` option. It also
+                cannot be nested in a transaction with weaker isolation. These cases raise RollbackOnlyError.
             timeout: The time limit for each run, at most 60 seconds.
             deadline: The total time limit for all runs and the commit, in seconds.
 
@@ -129,8 +137,9 @@ class Client:
             A Result containing the function's return value and the transaction id.
 
         Raises:
-            UnknownOutcomeError: The transaction may have committed. If a signal handler raises an Exception during the
-                commit, this error is raised in its place. Any other Exception means that this call did not commit.
+            UnknownOutcomeError: The transaction may have committed. If ``run`` raises any other Exception, this call
+                did not commit. To keep that guarantee, an Exception raised by a signal handler during the commit is
+                replaced with UnknownOutcomeError.
             BaseException: Exceptions that do not derive from Exception, such as KeyboardInterrupt, always propagate. If
                 the transaction may have committed, their ``__cause__`` is an UnknownOutcomeError, which is also logged.
         """
@@ -229,8 +238,8 @@ def transaction(
     """Decorate a sync or async function so that each call runs in a transaction. See ``Client.run`` for the options.
 
     Unlike ``Client.run``, the decorator does not retry unless you set ``max_retries``, because existing code may not be
-    safe to run twice. Without retries, the lock timeout is between a quarter and half of ``timeout``, and a statement
-    that waits longer for a lock raises ConflictError. ``client`` defaults to ``default_client()``.
+    safe to run twice. Without retries, the lock timeout is between a quarter and half of ``timeout``. A statement that
+    cannot get a lock within that time raises ConflictError. ``client`` defaults to ``default_client()``.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:

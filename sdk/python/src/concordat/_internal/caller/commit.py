@@ -59,9 +59,10 @@ class Committer:
     async def admit(self) -> tuple[str, str]:
         """Wait until the cluster has a leader. Return the required id prefix, and the current log index.
 
-        The run's Submit includes that index as ``since``. The cluster eventually deletes the records of finished
-        transactions, so an unknown id could be either a new transaction or a very late retry. ``since`` lets the
-        cluster rule out a retry.
+        The cluster eventually forgets finished transactions, so it could mistake a very late retry for a new
+        transaction. To prevent this, the run's Submit includes the log index as ``since``, which shows when the run
+        began. Suppose that ``since`` is 100, and the cluster still remembers every transaction after index 100. It
+        would then recognize a retry, so an unknown id must be new.
         """
         self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
         return self._start.body.get("id_prefix", ""), self._start.body["index"]
@@ -153,9 +154,9 @@ class Committer:
         self._attempts.requested_commit = None
         await run.close(commit=False)
 
-        # A failed one-phase commit leaves nothing to roll back, but its cause may be a database failover. The new
-        # primary refuses branches until the leader has checked it for lost commits, so send a Release to tell the
-        # leader that this check may be needed (F3).
+        # Also send a Release after a failed one-phase commit, even though there is nothing to roll back. The commit may
+        # have failed because of a database failover. In that case, the new primary refuses branches until the leader
+        # has checked it for lost commits. The Release tells the leader that this check may be needed (F3).
         may_have_left_branches = run.called or run.own_receipts()
         if may_have_left_branches or run.one_phase is OnePhaseOutcome.ROLLED_BACK:
             await self._release(run)

@@ -73,8 +73,8 @@ def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error
 def _is_repeated_call(run: Run, failure: Failure) -> bool:
     """Return whether a proxy probably delivered the same call twice, in which case a new run may succeed.
 
-    This is suspected when a service finds that the run has already used its database, but the caller knows of no
-    earlier call that did so.
+    A service reports an error if the run has already used its database. If the caller has no record of an earlier call
+    to that database, the likely explanation is a duplicate of the current call.
     """
     knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.state.protected_reads)
     return failure.kind is SecondCallError and not knows_first_call

@@ -31,8 +31,9 @@ TRY_TIMEOUT = 5.0
 class Tries:
     """Accumulates what is known about the failed tries of one request."""
 
-    # Unlike the other fields, this is an option that the sender sets. If True, new transactions wait while this request
-    # is unanswered. The cluster is probably down, so they would acquire locks and then be unable to commit (L8).
+    # Unlike the other fields, this is an option that the sender sets. If True, the client starts no new runs while this
+    # request is unanswered. The lack of a response suggests that the cluster is down, in which case new runs would
+    # acquire locks and then be unable to commit (L8).
     stop_runs: bool = False
     # A failed try got as far as connecting to a node.
     sent: bool = False

@@ -168,9 +168,10 @@ class Hold:
     def drop(self, state: RunState) -> HeldWork:
         """Transfer all held work to the request that will roll it back. That request must then call ``end``.
 
-        The run may continue afterwards, and base a write on data that was read in the hold. The read and the write
-        would be in different branches, so the database could not prevent a lost update. The request therefore tells the
-        caller which databases are at risk, and the caller fails the run if it writes to one of them.
+        The run may continue after the rollback, which creates a risk of lost updates. Suppose that the run read a
+        balance in this hold, and later writes a new balance in another branch. The database cannot tell that the write
+        depends on the read. The response therefore lists the databases that are at risk, and the run fails if it later
+        writes to one of them.
         """
         with self._mutex:
             was_idle = not (self._ended or self._abandon)
@@ -242,10 +243,12 @@ class Hold:
     async def forget(self, count: int) -> None:
         """Discard all but the first ``count`` steps, run their rollback callbacks, and drop their downstream holds.
 
-        If ``count`` is 0, the branches are rolled back and closed too. Otherwise ``rewind`` undoes the discarded
-        writes, and every branch stays open with its snapshot, because the caller may still rely on what a discarded
-        step read. For example, service A reads a row through this service, and then responds with 404. That response
-        carries no ticket for the step, so the step is discarded, yet A's caller may act on the 404.
+        If ``count`` is 0, the branches are rolled back and closed too. Otherwise, the branches stay open and keep their
+        snapshots, and ``rewind`` undoes the discarded writes.
+
+        The snapshots are kept because the run may still depend on data from a discarded step. Suppose that service A
+        calls this service to look up a row, and then responds with 404. A's response does not pass on our ticket, so
+        the lookup step is discarded. The run may nevertheless act on the 404.
         """
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]

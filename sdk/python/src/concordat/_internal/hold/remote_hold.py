@@ -39,7 +39,7 @@ _PER_CALL_HEADERS = re.compile(
 
 
 class RemoteHold:
-    """A hold in another service, as seen by the request whose call began it."""
+    """A hold in another service, as seen by the request that started the hold."""
 
     def __init__(self, name: str, first_ticket: str, exchange: Exchange) -> None:
         """``name`` is the service's name. ``exchange`` is the first call, whose URL and HTTP client are reused."""

@@ -10,10 +10,12 @@ Therefore only one of them, the *current* transaction, has savepoints. For examp
 1. A reads, and becomes current.
 2. B updates a row. A has nothing to undo, so A is *suspended*: its savepoints are released, and will be set again if it
    continues. B becomes current.
-3. A reads again. B needs its savepoint, so A waits for B to end. If both run on the same thread or task, or the wait
-   times out, A reads *beside* B: inside B's savepoint, where it sees the update. A write by A would fail the run.
-4. B commits, and A can become current again. If B rolls back instead, any read that A made beside B was dirty, and
-   the run cannot commit.
+3. A tries to read again. B has written, so it cannot be suspended, and A must wait.
+4. B commits or rolls back, and A becomes current again.
+
+Waiting does not always work: A and B may run on the same thread or task, or the wait may time out. A's read then runs
+inside B's savepoint, where it sees B's uncommitted update. This is called reading *beside* B. If B later rolls back, A
+has made a dirty read, so the run cannot commit. Only reads can run beside B; a write would fail the run.
 """
 
 from __future__ import annotations
@@ -97,9 +99,9 @@ class Scheduler:
 
             is_current = transaction is self.savepoints.current
 
-            # After an error, PostgreSQL rejects the rest of a transaction's statements. But if the error came from a
-            # read beside a writer, the library has already rolled that read back, and PostgreSQL accepts statements
-            # again. The library must then reject them itself.
+            # After an error, PostgreSQL normally rejects all further statements in the transaction. That does not
+            # happen if the failed statement ran in ``_beside``, which clears the error by rolling back to a savepoint.
+            # Emulate PostgreSQL's behavior for that case.
             if transaction.aborted and not is_current:
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
@@ -107,8 +109,8 @@ class Scheduler:
                 self.savepoints.begin_branch(transaction)
             self._check_allowed(transaction, statement)
 
-            # If another transaction is still current after the wait, it has written, and the only option is to read
-            # beside it.
+            # If another transaction is still current after the wait, it must have uncommitted writes. This statement
+            # can then run only inside that writer's savepoint, and only if it is a read.
             writer = None if is_current else self.savepoints.current
             if writer and (writer.aborted or not _can_run_beside(statement)):
                 problem = (
@@ -163,10 +165,12 @@ class Scheduler:
         """Leave a held branch ready for the next call, and return whether this call wrote."""
         wrote = self.branch.end_call(self.ending_transactions(succeeded), succeeded)
 
-        # Tell SharedReads about this call's writes, so that a later call does not mistake them for side effects of a
-        # SELECT. Consecutive SELECTs share a savepoint, so rolling back a failed one also undoes any side effects of
-        # the others. To detect this, SharedReads asks the database whether the branch has ever written. The answer
-        # includes writes that were rolled back, so failed calls must be recorded too.
+        # Consecutive SELECTs share a savepoint, so rolling back a failed SELECT also undoes any side effects of the
+        # earlier ones. SharedReads detects such side effects by asking the database whether the branch has ever
+        # written.
+        #
+        # This call's writes would cause a false alarm in a later call, so tell SharedReads about them. Do so for a
+        # failed call too, because the database also counts writes that were rolled back.
         if wrote or not succeeded:
             self._history.shared_reads.note_possible_write()
         return wrote

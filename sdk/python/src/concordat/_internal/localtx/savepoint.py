@@ -64,9 +64,10 @@ class Savepoints:
             )
             transaction.aborted = False
 
-            # ``lost_settings`` means that the application ran SET LOCAL after this savepoint, and the transaction was
-            # then suspended. Resuming reapplies settings before it recreates savepoints, so this rollback can no longer
-            # undo the SET LOCAL.
+            # ``lost_settings`` means that this rollback should undo a SET LOCAL, but cannot. Suppose that the
+            # application runs SAVEPOINT and then SET LOCAL, and the transaction is suspended. When it resumes, the
+            # library restores the setting first and the savepoint second. The setting is now older than the savepoint,
+            # so it survives the rollback.
             if savepoint.lost_settings:
                 forbid_overlap(
                     self._state,
@@ -81,9 +82,11 @@ class Savepoints:
         if commit and transaction.aborted:
             self.note_silent_rollback(transaction)
 
-        # Record a rollback in the scope. The request then cancels the transaction's after-commit callbacks, and fails
-        # the run if the transaction included a call in which another service wrote data. Read-only transactions are
-        # exempt, because they often end with ROLLBACK even when they succeed.
+        # The request tracks each local transaction through its ``scope``. Marking the scope as rolled back has two
+        # effects:
+        # - The transaction's after-commit callbacks are cancelled.
+        # - The run fails if the application called a service during the transaction and that service wrote data.
+        # Read-only transactions are exempt, because they often end with ROLLBACK even when they succeed.
         if transaction.scope:
             transaction.scope.rolled_back |= not committed and not transaction.read_only
             transaction.scope.close()
@@ -223,7 +226,7 @@ class Savepoints:
                 transaction.ended.set_result(None)
 
     def _commit(self, transaction: LocalTransaction) -> None:
-        """Release the transaction's savepoint, unless a real transaction would not have been allowed to commit."""
+        """Check that the transaction is allowed to commit, and then release its savepoint."""
         # Suppose A reads a row, B updates it and commits, and A then writes the row. At a strict isolation level, the
         # database would reject A's write as a lost update. Here, A and B are part of the same database transaction, so
         # the library must do the check: B's commit marks A as ``stale`` (below), and a stale transaction must not

@@ -46,9 +46,12 @@ class Settings:
         if not self._branch.saves_settings or not statement.changes_settings:
             return
 
-        # ``local`` and ``session`` name the settings that the statement changes in each scope. UNKNOWN stands for a
-        # name that is computed at run time. A local change cannot be undone if its name is unknown, or if the same
-        # setting may also be changed for the session, because it is then unclear which value should remain.
+        # ``local`` lists the settings that the statement changes for this transaction, and ``session`` lists those that
+        # it changes for the session. UNKNOWN stands for a name that is computed at run time.
+        #
+        # The library cannot undo a local change in two cases:
+        # - The setting's name is unknown.
+        # - The same setting may also be changed for the session, so it is unclear which value should remain.
         local, session = set(statement.local), set(statement.session)
         if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
             transaction.unknown_settings = True

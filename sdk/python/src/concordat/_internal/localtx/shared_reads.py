@@ -23,11 +23,10 @@ from ..branch.statement import Statement
 class Written(enum.Enum):
     """Whether a branch has written, in any of its calls."""
 
-    # Nothing has written, except possibly the plain reads themselves.
+    # The branch has made no writes, unless a plain read wrote as a side effect.
     NO = enum.auto()
 
-    # A statement other than these reads may have written, so the database must be asked before a savepoint is shared
-    # again.
+    # Some other statement may have written. The library must ask the database before it shares a savepoint again.
     UNKNOWN = enum.auto()
     YES = enum.auto()
 
@@ -41,13 +40,14 @@ class SharedReads:
         self.is_driver_exposed = False  # the application has the raw connection, and could write undetected
 
     def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
-        """Record whether a statement has written or may have, because sharing ends with the first write."""
+        """Record any definite or possible write by a statement, because sharing ends with the first write."""
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:
-            # A plain read in a local transaction counts as a possible write, because the error in check_rollback tells
-            # users to move reads with side effects into local transactions. A write made there must not be attributed
-            # to the autocommit reads that follow.
+            # Even a plain read can write, for example through a view. The error message in check_rollback tells users
+            # to run such a read in a local transaction. Any read in a local transaction therefore counts as a possible
+            # write. Otherwise check_rollback could blame the write on later autocommit reads, and fail the run
+            # unnecessarily.
             self.note_possible_write()
 
     def note_possible_write(self) -> None:

@@ -226,8 +226,8 @@ class OutgoingCall:
         if not self.redirected:
             self._finish(succeeded=answer.status < 400)
 
-        # The run also fails if this call wrote to a database that an earlier call read in a separate branch, because
-        # the write may have overwritten an update made between the two calls.
+        # Check for a possible lost update. If an earlier call read from a database and this call wrote to it in a
+        # different branch, the write may have overwritten a change made between the two calls.
         failure = failure or request.check_protected_reads()
         if not failure:
             return answer.response
@@ -294,17 +294,20 @@ class OutgoingCall:
         self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, logged: LoggedCall
     ) -> Failure | None:
         """Return the failure that the service reported in its response header, if any."""
-        # The header also names databases in which the service read data and then ended its branch. A later write to one
-        # of them could lose an update, so record them for ``Request.check_protected_reads``.
+        # The service may have read from a database in a branch that has now ended. If the run later writes to that
+        # database, it could overwrite a concurrent update. The header lists these databases, so record them for
+        # ``Request.check_protected_reads``.
         if outcome:
             self._request.state.protected_reads.update(outcome.reads)
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
-            # The service could not begin a branch, because the run already has one in that database. This call may have
-            # created that branch itself, as when a POST writes and then redirects to a GET, so record the receipts that
-            # it has collected so far. Without a receipt for the branch, the caller would assume that a proxy had
-            # duplicated the call. It would then retry the run, only to fail in the same way.
+            # The service could not begin a branch, because the run already has one in that database. The existing
+            # branch may come from this very call, for example if a POST wrote data and then redirected to a GET.
+            #
+            # Record the receipts that the call has collected so far. If the caller has no receipt for the existing
+            # branch, it assumes that a proxy duplicated the call, and retries the run. Here, a retry would only fail in
+            # the same way.
             self._request.keep(self._work.receipts, {})
             failure.message += f": {self._second_call_advice(logged, failure.participant)}"
             if self._work.wrote:
@@ -345,7 +348,8 @@ class OutgoingCall:
         ``sent`` contains the tickets that were sent with the request, and is None if it did not ask for a hold.
         """
         if answer.status >= 400:
-            # Keep a read-only hold even after an error, because the caller may base a write on a result such as 404.
+            # Keep a read-only hold even after an error. For example, the caller may create a resource because a GET
+            # returned 404. The read and the later write must then share one database transaction.
             if outcome and outcome.read_only and sent is not None and _are_usable(outcome.tickets, sent):
                 self._add_tickets(exchange, outcome.tickets, sent)
             return None
@@ -407,8 +411,9 @@ class OutgoingCall:
 def _are_usable(returned: Tickets, sent: Tickets | None) -> bool:
     """Return whether the tickets that a call returned can later be exchanged for receipts.
 
-    The call must have asked for holds, and every ticket must identify a step of an open hold. If DONE were accepted
-    here, one service could make another service's work appear to be prepared.
+    Tickets are valid only if the call asked for holds, and each must refer to a hold that is still open. In particular,
+    the special ticket DONE, which means "already prepared", is rejected. Otherwise, a service could falsely report that
+    another service's work had been prepared.
     """
     if sent is None:
         return not returned

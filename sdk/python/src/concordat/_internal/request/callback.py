@@ -17,8 +17,8 @@ from ..runtime import Asyncio, Callback, wait_for
 from .context import current
 
 # Each ORM adapter adds a hook to this list, for use outside distributed transactions. A hook is called as
-# ``hook(callback, on_rollback)``. If the running code is inside one of its ORM's transactions, the hook attaches the
-# callback to that transaction and returns True.
+# ``hook(callback, on_rollback)``. If the running code is inside a transaction managed by that ORM, the hook attaches
+# the callback to the transaction and returns True.
 orm_hooks: list[Callable[[Callable[[], None], bool], bool]] = []
 
 

@@ -144,8 +144,8 @@ class IncomingRequest:
         earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
-                # An exception handler may have turned the request handler's exception into a successful response. That
-                # is acceptable only if there is no half-finished work to commit.
+                # The handler may have raised an exception that the framework then turned into a successful response.
+                # That is acceptable only if there is no half-finished work to commit.
                 if succeeded and self._exception and not await request.end_and_ask_if_read_only():
                     request.state.forbid(
                         f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
@@ -154,9 +154,9 @@ class IncomingRequest:
                     )
                 watched = self._check_success(status) if succeeded else None
 
-                # A failed handler's branches must never be prepared. The check above tolerates an exception from a
-                # handler that only read, which is normally safe because read-only branches are not prepared. A
-                # serializable run prepares even read-only branches, so roll them back explicitly.
+                # If the handler raised an exception, its branches must never be prepared. The check above covers
+                # branches that wrote data, and read-only branches are normally not prepared anyway. A serializable run
+                # does prepare read-only branches, however, so in that case roll them back explicitly.
                 must_roll_back = self._exception is not None and request.header.serializable and not request.hold
                 outcome = await self._settle(succeeded and not must_roll_back, watched)
 
@@ -165,7 +165,7 @@ class IncomingRequest:
             if request.hold and not responds:
                 await request.hold.forget(earlier_steps)
         finally:
-            # Let the hold serve its next call or, without a hold, stop counting this request's thread as busy.
+            # If the request used a hold, free the hold for the next call. Otherwise, mark the request's thread as free.
             if request.hold:
                 await request.hold.leave(request.state)
             else:
@@ -199,9 +199,11 @@ class IncomingRequest:
         read_only = False
         prepared = False
 
-        # A call in a hold leaves its branches open and gets a new ticket. Any other request prepares or rolls back now.
-        # That includes the OPTIONS request with which the caller ends a hold (``header.end``). Once the hold is
-        # prepared, the response carries DONE in place of a ticket.
+        # There are three cases:
+        # - A call in a hold leaves its branches open, and its response carries a new ticket.
+        # - The OPTIONS request that ends a hold (``header.end``) prepares or rolls back the held branches. After a
+        #   prepare, its response carries DONE in place of a ticket.
+        # - A request without a hold prepares or rolls back its own branches.
         if request.hold and not request.header.end:
             step, tickets, read_only = await request.suspend(request.hold, succeeded)
             await request.close()  # release the connections that never ran a statement
@@ -273,7 +275,8 @@ class IncomingRequest:
         if not request.callbacks():
             return None
         hold = request.hold if not request.header.end else None
-        # While the branches stay open in a hold, none can be polled. The request that prepares the hold picks one.
+        # Only a prepared branch can be polled. In a hold, the watched branch is therefore chosen later, by the request
+        # that prepares the hold.
         if hold and (hold.has_branches or any(branch.begun for branch in used)):
             return None
         if not used:
@@ -283,7 +286,8 @@ class IncomingRequest:
             )
             return None
 
-        # Prefer a branch that wrote. A watched branch is always prepared, which is impossible on a read replica.
+        # The watched branch must be prepared. Prefer a branch that wrote, because a read-only one may be on a read
+        # replica, which cannot prepare transactions.
         watched = next((branch for branch in used if branch.is_writer), used[0])
         watched.watched = True
         return watched
@@ -292,7 +296,7 @@ class IncomingRequest:
         """Poll a prepared branch until it is settled, and then run the callbacks."""
         request = self._request
 
-        # A committed branch leaves a marker row, which is kept until at least MARKER_LIFE after the run's timeout.
+        # A committed branch leaves a marker row, which is kept for at least MARKER_LIFE after the run's timeout.
         marker_ends = min(request.state.expires, request.hold.first.expires if request.hold else math.inf) + MARKER_LIFE
         backoff = Backoff(request.runtime, marker_ends, longest=1, factor=2)
         while await backoff.pause():

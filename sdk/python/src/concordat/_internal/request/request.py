@@ -147,8 +147,8 @@ class Request:
         if hold:
             lease = functools.partial(lease_for_hold, self.state, database, hold.max_holds, lease)
 
-        # If a caller has no other branch and has made no calls, its run has no locks yet. Its wait for a connection
-        # cannot be part of a deadlock, so it is allowed to wait longer.
+        # The wait for a connection is normally kept short, because it could be part of a deadlock. If a caller has no
+        # other branch and has made no calls, its run holds no locks, so it can safely wait until the run times out.
         scheduler.branch.connect(lease, holds_no_locks=self.is_caller and len(self.schedulers) == 1 and not self.called)
         return scheduler
 
@@ -176,10 +176,10 @@ class Request:
     def check_protected_reads(self) -> Failure | None:
         """Fail the run if it has read a database in one branch and written to it in another (L3).
 
-        Suppose one call reads a balance at REPEATABLE READ in PostgreSQL, and a second call writes the new balance. The
-        application expects that isolation level to detect a concurrent update, so the library calls the read
-        *protected*. But the first call's branch has already ended, and the database would let the second call overwrite
-        the update.
+        Suppose one call reads a balance at REPEATABLE READ in PostgreSQL, and a second call writes the new balance. At
+        this isolation level, the database normally rejects the write if someone else has changed the balance since the
+        read. Such a read is called *protected*. Here, however, the first call's branch has already ended, so the
+        database would let the second call overwrite the change.
 
         Return the recorded failure, or None if the check passes.
         """
@@ -188,8 +188,8 @@ class Request:
             return None
 
         advice = self.call_log.advice_after_protected_read(min(participants))
-        # With holds, the read and the write would normally share a transaction. But if A calls B and A then fails, B's
-        # hold may be rolled back, so that the next call to B begins a new transaction.
+        # With holds, the read and the write would normally share a transaction. But if service A calls service B and
+        # then fails, B's hold may be rolled back. The next call to B then begins a new transaction.
         if self.header.tickets is not None:
             advice = (
                 "a failed call may have ended the hold of a downstream service, so run the whole transaction again "
@@ -346,8 +346,9 @@ class Request:
             # ``ending_transactions`` ends any local transactions that are still open, and locks the connection.
             prepare(branch, self.schedulers[branch.database].ending_transactions())
 
-        # If the run has failed, roll this branch back immediately to avoid a deadlock. In a serializable run, another
-        # branch's prepare may be waiting for a concurrent transaction that is itself waiting for this branch (L17).
+        # If a serializable run has failed, roll this branch back immediately to avoid a deadlock (L17). Suppose that a
+        # concurrent transaction T is waiting for this branch. Another of the run's branches may need T to end before it
+        # can finish preparing. Neither can proceed until this branch is rolled back.
         if self.state.failure and self.header.serializable:
             branch.end(commit=False)
 
@@ -372,18 +373,18 @@ class Request:
 
     async def _conclude(self, succeeded: bool) -> bool:
         """Make the request's result final, and roll back if the request has failed."""
-        # Roll back any downstream holds that this request is still responsible for. A service waits for the responses,
-        # because they list the databases that the holds read. Its caller may continue the run even if this request
-        # fails, and then needs that list for ``check_protected_reads``.
+        # Roll back any downstream holds that this request is still responsible for. Each response lists the databases
+        # that were read in that hold. A service must wait for these lists and pass them on to its caller, which needs
+        # them for ``check_protected_reads``. This applies even if the request has failed, because the run may continue.
         if not self.is_caller:
             await drop_and_continue(self.state, self.unwanted_holds, self.runtime)
             await drop_and_continue(self.state, self.begun_holds, self.runtime)
 
         with self.state.mutex:
             succeeded = self.state.may_commit() and succeeded
-            # Setting ``voted`` makes the result final, and turns the timeout handler into a no-op. On failure, roll
-            # back before setting it, because the timeout handler may have to interrupt a statement that is blocking the
-            # rollback.
+            # Setting ``voted`` makes the result final and disables the timeout handler. If the request has failed, the
+            # flag is not set until the rollback has finished. A running statement could block the rollback, and the
+            # timeout handler must still be able to interrupt that statement.
             self.state.voted = succeeded
 
         if not succeeded:

@@ -92,9 +92,10 @@ def check_confirmation(request: Request, target: str, status: int, response_head
             "the reads of a failed call"
         )
     else:
-        # A hold normally keeps a failed call's branch open, so list the exceptions: holds are disabled in the service,
-        # the call is part of a cycle (A calls B, which calls back into A), or the service had to roll back work in
-        # downstream services.
+        # A hold normally keeps a failed call's branch open. The advice lists the cases in which it cannot:
+        # - Holds are disabled in the service.
+        # - The call is part of a cycle: A calls B, which calls back into A.
+        # - The service had to roll back work in downstream services.
         advice = (
             "Raise an error. A service cannot keep the reads of a failed call if it has max holds set to 0, if the "
             "call loops back to a waiting service, or if its own calls have written data"
@@ -119,8 +120,11 @@ def confirms_level(request: Request, keeps_work: bool) -> bool:
     """Return whether a service may put the confirmation in its response to this request.
 
     ``keeps_work`` is True if the request's branches were prepared, or stay open in a hold to be prepared later. Their
-    reads are validated in both cases. If it is False, the request was rolled back, and the response can be confirmed
-    only if the request cannot have read anything: it used no database and called no service.
+    reads are validated in both cases.
+
+    If ``keeps_work`` is False, the request was rolled back, so its reads will never be validated. The service may then
+    send the confirmation only if there is nothing to validate, meaning that the request used no database and called no
+    service.
 
     If one of the request's own calls returned without the confirmation, the result is always False, because the
     request's response may be based on unvalidated reads.

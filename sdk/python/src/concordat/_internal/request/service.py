@@ -352,8 +352,9 @@ class _Admission:
         Without a hold, the request fails if the run already has a branch in the same database. ``advice`` is added to
         the resulting error to explain why there is no hold.
         """
-        # A call for another worker process's hold may arrive here and need forwarding. If forwarding occupies a server
-        # thread (``worker.blocks``), as under WSGI, keep a thread free even if this process has no holds.
+        # If another worker process has a hold, this process may have to forward calls to it. Under WSGI, forwarding
+        # occupies a server thread (``worker.blocks``). In that case, keep a thread free even if this process has no
+        # holds of its own.
         worker = self.arrival._worker
         may_have_to_forward = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
         if not self.holder.budget.admit_request(self.signature, self._threads, may_have_to_forward):
@@ -370,8 +371,9 @@ class _Admission:
             request.state.forbid(f"this service cannot hold transactions open, because {obstacle}")
             return await self._end_without_handler(request)
 
-        # Reserve a thread for forwarding. Otherwise, new holds could occupy every thread while they wait for an older
-        # hold's locks, leaving none to forward the calls that would let the older hold finish.
+        # Reserve a thread for forwarding. Suppose that a hold in another worker has locked a row. New holds in this
+        # worker could occupy every thread while they wait for that row. This worker could then no longer forward calls
+        # to the first hold, which needs those calls in order to finish.
         worker = self.arrival._worker
         threads = max(2, self._threads - 1) if worker and worker.blocks else self._threads
         if self.service._stopping or not self.holder.budget.admit_hold(self.signature, threads):
@@ -432,8 +434,10 @@ class _Admission:
     async def _drop_hold(self, step: str) -> Reply:
         """Roll back a hold at the sender's request.
 
-        The reply lists the hold's *protected reads*: the databases in which its isolation level protected it against
-        lost updates. That protection ends with the rollback, so the run must not write to those databases afterwards.
+        The run may continue after the rollback, which risks a lost update. Suppose that a call in this hold read a
+        balance at an isolation level that prevents lost updates. This is called a *protected read*. After the rollback,
+        the database can no longer detect a concurrent change to the balance, so the run must not write to that
+        database. The reply lists all such databases so that the caller can enforce this rule.
         """
         request = self._new_request(holding=False)
         if hold := self.holder.find(self.header, step):

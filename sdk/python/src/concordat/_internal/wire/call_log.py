@@ -90,9 +90,14 @@ class CallLog:
         if any(call.host == second.host and call.lost_response for call in others):
             return REPEATED
 
-        # No known call has used the database. This is conclusive only if the log covers the whole run, meaning that
-        # this request is the caller, all other calls have finished, and the failing service called no others. If
-        # nothing else could have opened the existing branch, this call must have been delivered twice.
+        # No other call in the log reports using the database, so this call may have been delivered twice. Suggest that
+        # only if the log covers the whole run, which requires all of the following:
+        # - This request is the caller.
+        # - All its other calls have finished.
+        # - The failing service is a leaf: it made no calls, and used at most one pool.
+        #
+        # Even then, the existing branch may belong to the caller itself, or to a call that did not report it. If either
+        # is possible, the advice also mentions a shared database.
         sees_whole_run = in_caller and second.header.leaf and all(call.ended for call in others)
         if not sees_whole_run:
             return ""
@@ -109,8 +114,9 @@ class CallLog:
 def _advice_for_pair(first: ReceiptsHeader, second: ReceiptsHeader) -> str:
     """Return advice for two calls that used the same database.
 
-    Different service names prove that two services share the database only if neither made calls of its own. Otherwise
-    both may have called the same third service, in which case a hold solves the problem.
+    Suppose that the calls went to two different services, A and B. If neither service made calls of its own, A and B
+    must share the database. Otherwise both may have called a third service that uses the database, in which case a hold
+    solves the problem.
     """
     if first.leaf and second.leaf and first.service != second.service:
         return (

@@ -22,8 +22,9 @@ class ReceiptsHeader:
     """The contents of a Concordat-Receipts header, without the signature."""
 
     value: str
-    # The databases that were read at an isolation level that prevents lost updates, in transactions that have now
-    # ended. A later write by the same run would lack that protection, and must fail.
+    # The databases that the run must no longer write to. Suppose that one call reads a balance at an isolation level
+    # that prevents lost updates, and its branch then ends. If a later call wrote the new balance in another branch, it
+    # could overwrite a concurrent update without the database noticing. Such a write must therefore fail.
     reads: Sequence[str] = ()
     # The participant in which a failure occurred.
     participant: str = ""

@@ -10,9 +10,13 @@ therefore uses that same wrapper, and swaps out only its driver connection and i
 - Other work on the thread, such as code in ``concordat.outside()``, sees the original state, and opens another
   connection if it needs one.
 
-A lent connection is not tied to any thread. If the wrapper is closed during the loan, the loan is *detached*: the
-branch continues, and closes the connection when it ends. If the branch is to stay open between calls (a *hold*), the
-loan is detached from the start, because the thread serves other requests in the meantime.
+A lent connection is not tied to any thread. A loan can also be *detached*, which means that the wrapper will not get
+the connection back. The branch carries on, and the connection is closed when the branch ends. This happens in two
+cases:
+
+- The wrapper is closed during the loan.
+- The branch stays open between calls (a *hold*). The loan is then detached from the start, because the thread serves
+  other requests between those calls.
 
 Django's only supported way to customize a wrapper is to name a custom backend in the ENGINE setting, but extensions
 such as django-tenants already use that setting. The library instead adds a mixin to each wrapper's class.
@@ -236,9 +240,9 @@ class _Mixin(_Backend):  # type: ignore[misc]
         scheduler = request.join(database, lambda wait: _Loan(self, database, request, wait).lease)
         branch = scheduler.branch
 
-        # A later call in a hold gets the first call's connection. Once per call, apply the settings that this thread's
-        # own connection would have had, such as the tenant. ``lease.pooled`` is a FirstSession, which describes how the
-        # first call set up the connection.
+        # All calls in a hold share the first call's connection, but a later call may expect different settings, such as
+        # another tenant. Once per call, copy the settings from this thread's own connection to the shared one.
+        # ``lease.pooled`` is a FirstSession, which records how the first call set up the connection.
         if branch.held and branch not in request.storage:
             request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
@@ -414,7 +418,7 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
 
 
 def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, details: dict[str, Any]) -> Any:
-    """Reject a statement that would not commit when the application expects it to.
+    """Reject a statement that would commit earlier or later than the application expects.
 
     This is installed as an execute wrapper, so Django calls it for every statement. Outside a run, it also records
     changes to the session.
@@ -479,9 +483,9 @@ class _Loan:
         # return to the pool.
         if wrapper._loan_lock.acquire(blocking=False):
             try:
-                # Outside work may have opened a second connection during the loan. Swap the lent connection back in
-                # only if the second one is known to be idle, meaning that no transaction is open, and this code is
-                # running on the wrapper's own thread.
+                # Outside work may have opened a second connection during the loan. The lent connection can replace it,
+                # but only if the second connection is idle. We can be sure of that only when we are on the wrapper's
+                # own thread and no transaction is open.
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection

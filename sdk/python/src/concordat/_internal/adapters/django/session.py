@@ -72,7 +72,7 @@ class FirstSession:
         self._was_open = was_open
 
     def adapt(self, held: Connection, wrapper: Any) -> None:
-        """Copy the settings of a later call's own connection to the held one, or fail the run."""
+        """Give the held connection the settings that a later call expects. Fail the run if that is impossible."""
         request = held.request
         with Bound(OUTSIDE):
             others, values = self._inspect(held, wrapper)
@@ -103,8 +103,9 @@ class FirstSession:
             self.changes or connection_created.has_listeners(type(wrapper)) or (was_open and wrapper._session_changes)
         )
 
-        # A stored function can change a setting without a visible SET. If application code may have used either
-        # connection before the run, also compare the settings that functions are known to change.
+        # A stored function can change a setting without the library seeing a SET. If either connection may have been
+        # used before the run, such a function could have run on it. In that case, also compare the settings that stored
+        # functions are known to change.
         set_by_functions = _listed_settings(held) if may_differ or was_open or self._was_open else []
         if not may_differ and not set_by_functions:  # the usual case, which needs no second connection
             return 0, {}

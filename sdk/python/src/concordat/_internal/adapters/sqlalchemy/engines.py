@@ -262,8 +262,9 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
     """Return a new proxy for the request's branch, acquiring the real connection on first use."""
     if database.may_route:
-        # ``database`` remembers which database its first connection reached. That can differ between requests, so give
-        # each request or hold its own copy.
+        # This engine may route each tenant to a different database. The ``database`` object records the destination of
+        # its first connection. Different requests may serve different tenants, so give each request or hold its own
+        # copy of that object.
         #
         # Later checkouts reuse the first connection, which would be wrong if the application had switched tenants in
         # the meantime. To detect a switch, open a trial connection and let ``lease`` verify that it reaches the same
@@ -321,9 +322,10 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
 
-    # On the hold's very first checkout, the real pool has already called the listeners, so no events are needed. A
-    # NullPool's listeners expect a new connection each time, so they cannot reconfigure this one for the hold's next
-    # call. Setting ``unrestorable_session`` makes that call fail with the message below.
+    # On the hold's very first checkout, the real pool has already called the listeners, so no events are needed.
+    #
+    # With a NullPool, the listeners expect a new connection for every checkout. They cannot reconfigure this connection
+    # for another call, so set ``unrestorable_session`` to make the hold's next call fail.
     if begins_call and not branch.held:
         states[record] = _ListenerState.of(connection)
         if _configures_new_connections(pool):
@@ -368,10 +370,15 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
 def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> Iterator[None]:
     """Preserve the MariaDB or MySQL user variables set by pool listeners from one call to the next.
 
-    At the end of each call, the library resets user variables to their values at the first checkout. Suppose a listener
-    sets @tenant for call 1, and clears it for call 2. The reset after call 2 restores call 1's tenant. The listener
-    assumes that the variable is still clear, so call 3 runs as the wrong tenant. To prevent that, the listeners'
-    statements are recorded, and replayed at the start of each call.
+    At the end of each call, the library resets user variables to the values that they had at the first checkout. The
+    listeners are unaware of this reset, which could cause the following bug:
+
+    1. A listener sets @tenant for call 1.
+    2. The listener clears @tenant for call 2.
+    3. After call 2, the library resets @tenant to call 1's tenant.
+    4. The listener assumes that @tenant is still clear, so call 3 runs as the wrong tenant.
+
+    To prevent this, the library records the listeners' statements and replays them at the start of each call.
     """
     branch = connection.branch
     assert connection.request.hold
@@ -443,19 +450,22 @@ class PooledConnection(Connection):
     def rollback(self) -> None:
         """Roll back the local transaction, and record whether the rollback affects calls to other services.
 
-        Suppose that the application calls a service, the service writes, and the application then rolls back its local
-        transaction. The run must fail, because that rollback cannot undo the service's write. A Scope records the write
-        as ``has_remote_writes`` and the rollback as ``rolled_back``. However, SQLAlchemy also rolls back when a session
-        is merely closed, and that must not fail the run if the session only read.
+        Suppose that the application calls a service during a local transaction, and the service writes data. Rolling
+        back the local transaction cannot undo that write, so the run must fail. To detect this, each local transaction
+        has a Scope object with two flags: ``has_remote_writes`` and ``rolled_back``. The run fails if both are set.
+
+        There is one exception. SQLAlchemy also rolls back when a session is simply closed. If that session has written
+        nothing, the rollback must not fail the run.
         """
         transaction = self._rolled_back = self._transaction
         if not (transaction and transaction.scope and self.session_scope):
             super().rollback()
             return
 
-        # The application may have called services after the session's transaction began, but before the session checked
-        # out this connection. The session has its own scope to track those calls. Record the rollback in both scopes,
-        # but only if the local transaction wrote. An explicit session.rollback() is recorded in sessions.py.
+        # An ORM session's transaction can begin before the session checks out a connection, and the application may
+        # call services in between. Those calls are tracked in ``session_scope``, so there are two scopes to update.
+        # Mark them as rolled back only if the local transaction wrote data. An explicit session.rollback() is recorded
+        # separately, in sessions.py.
         transaction.scope.has_remote_writes |= self.session_scope.has_remote_writes
         super().rollback()
         transaction.scope.rolled_back &= transaction.wrote

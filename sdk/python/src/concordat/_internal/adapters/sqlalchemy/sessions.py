@@ -45,8 +45,8 @@ class _Sessions:
         # In test mode, the test's own connections on which ``join_test`` has set a savepoint.
         self._test_connections: set[Connection] = set()
 
-        # Run ``check`` before the prepare. To clean up, a caller runs ``end`` after the run, and a service runs
-        # ``_detach_listeners`` after the response.
+        # Register the hooks. ``check`` runs before the prepare, and the other two clean up. In a caller, ``end`` is
+        # called when the run ends. In a service, ``_detach_listeners`` is called after the response.
         request.state.before_vote.append(self.check)
         request.after_run.append(self.end)
         request.after_response.append(self._detach_listeners)

@@ -153,10 +153,12 @@ public final class Concordat {
     }
 
     /**
-     * Registers a callback to be invoked once the run or this request is known to have rolled back. Use it to undo
-     * changes outside the database, for example to remove a cache entry. If an enclosing local transaction rolls back,
-     * the callback is invoked even if the run commits. The other rules of {@link #afterCommit} apply, except that this
-     * method does nothing if neither a run nor a Spring transaction is active.
+     * Registers a callback to be invoked once the library knows that the run, or just this request, has rolled back.
+     * Use it to undo changes outside the database, for example to remove a cache entry. If an enclosing local
+     * transaction rolls back, the callback is invoked even if the run commits.
+     *
+     * <p>This method has an effect only inside a run or a Spring transaction. In other respects, it follows the rules
+     * of {@link #afterCommit}.
      *
      * <p>Register the callback before making the change, because this method throws if the run has already failed. Each
      * retry registers its own callbacks. A service may still be running the previous run's callbacks while the retry is

@@ -57,9 +57,9 @@ public final class OutgoingCall implements AutoCloseable {
     }
 
     /**
-     * Returns a transaction header value for adapters that cannot guarantee that the request goes through
-     * {@link #send}. If the request bypasses that method, the header still prevents the service from committing on its
-     * own, and the run fails because the call was never completed.
+     * Returns a transaction header value that an adapter can add to the request in advance. Use it if the request might
+     * bypass {@link #send}. If that happens, the header still prevents the service from committing on its own. The run
+     * then fails, because the library never sees the call complete.
      */
     public String fallbackHeader(String method) {
         return call.fallbackHeader(method);

@@ -134,12 +134,15 @@ public final class Transaction {
      *
      * <p>{@link Isolation#SERIALIZABLE} makes the transaction serializable across all its databases, with respect to
      * other serializable transactions. Every route that it calls must declare the same level. Expect more conflicts and
-     * retries. Do not rely on the values that the function read until the transaction has succeeded.
+     * retries. Wait until the transaction has succeeded before you rely on any values that it read.
      *
-     * <p>A serializable transaction needs {@link #hold} to continue after a failed call, or to use the same database in
-     * more than one call. It fails with {@link ConcordatException.RollbackOnly} if it uses payloads, calls that are
-     * declared independent, or read replicas. The same exception is thrown if a nested function requests this level
-     * inside a transaction that is not serializable. See docs/guides/isolation.md for the guarantees.
+     * <p>Enable {@link #hold} if a serializable transaction must continue after a failed call, or use the same database
+     * in more than one call.
+     *
+     * <p>A serializable transaction cannot use payloads, read replicas or calls that are declared independent. If it
+     * does, it fails with {@link ConcordatException.RollbackOnly}. The same exception is thrown if a nested function
+     * requests this level inside a transaction that is not serializable. See docs/guides/isolation.md for the
+     * guarantees.
      */
     public Transaction isolation(Isolation level) {
         Objects.requireNonNull(level, "level");

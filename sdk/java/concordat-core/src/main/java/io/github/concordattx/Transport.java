@@ -11,9 +11,11 @@ import java.util.function.BiPredicate;
 /**
  * Sends the HTTP requests of one {@link OutgoingCall} through the application's client.
  *
- * <p>A transport must be able to resend the request body, because the library follows redirects and repeats a request
- * until it reaches the replica that holds the transaction. If the call begins a hold, the library also keeps the
- * transport to send an OPTIONS request at the end of the run, possibly from another thread.
+ * <p>A transport must be able to resend the request body. The library resends it to follow a redirect, or to find the
+ * service replica that has the run's hold.
+ *
+ * <p>If the call begins a hold, the library keeps the transport until the end of the run. It then ends the hold by
+ * sending an OPTIONS request through the transport, possibly from another thread.
  *
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  *

@@ -145,8 +145,8 @@ final class CallInterceptor implements ClientInterceptor {
         }
 
         /**
-         * Cancels the call. A response that has already arrived is still delivered. The service's work will commit with
-         * the run, so the application must not see the call as failed.
+         * Cancels the call. If the response has already arrived, it is still delivered. In that case, the service's
+         * work will commit with the run, so the application must not see the call as failed.
          */
         @Override
         public void cancel(String message, Throwable cause) {

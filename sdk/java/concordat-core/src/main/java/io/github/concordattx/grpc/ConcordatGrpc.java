@@ -53,8 +53,8 @@ public final class ConcordatGrpc {
 
     /**
      * Returns an interceptor that joins callers' transactions. Add it last so that it runs first. In that position, it
-     * sees the final status even if another interceptor converts an exception to a status. Requests that end a hold
-     * also bypass the other interceptors.
+     * sees the final status even if another interceptor converts an exception to a status. Running first also lets it
+     * keep requests to end a hold from reaching the other interceptors.
      *
      * <p>A handler must respond before it returns. Its work is prepared if the status is OK, and rolled back after any
      * other status or an exception. The interceptor itself fails a call with:

@@ -32,9 +32,9 @@ import java.util.stream.Stream;
  */
 final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
     /**
-     * The size limit for buffering, in bytes. A body with a larger declared length is read from its publisher again for
-     * each request. If the publisher cannot repeat the body, the request fails, because the HTTP client gets fewer
-     * bytes than were declared.
+     * The size limit for buffering a request body, in bytes. If the declared content length exceeds this limit, each
+     * request reads the body from its publisher again. A publisher that cannot repeat the body supplies fewer bytes
+     * than it declared, so the HTTP client fails the request.
      */
     private static final long MAX_BUFFERED = 16 << 20;
 

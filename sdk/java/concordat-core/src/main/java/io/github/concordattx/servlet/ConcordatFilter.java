@@ -169,7 +169,7 @@ public final class ConcordatFilter implements Filter {
         }
     }
 
-    /** Runs the handler in the transaction, prepares, holds or rolls back its work, and sends the response. */
+    /** Runs the handler in the transaction. Then prepares, holds or rolls back its work, and sends the response. */
     private static void serve(HttpServletRequest request, BufferedResponse buffered, FilterChain chain)
             throws Exception {
         request.setAttribute(RESPONSE, buffered);

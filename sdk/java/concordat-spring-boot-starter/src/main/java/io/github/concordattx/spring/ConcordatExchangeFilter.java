@@ -32,9 +32,14 @@ import reactor.util.context.Context;
  * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
  * that the service has already done. The client's connector therefore must not follow redirects itself.
  *
- * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. Add it yourself, using
- * {@link #forConnectorWithoutRedirects}, if you create a client some other way, if you replace the connector in Spring
- * Boot's builder, or if a service responds with redirects.
+ * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. In the following cases,
+ * add it yourself with {@link #forConnectorWithoutRedirects}:
+ *
+ * <ul>
+ *   <li>You create a client some other way.
+ *   <li>You replace the connector in Spring Boot's builder.
+ *   <li>A service responds with redirects.
+ * </ul>
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static final String UNKNOWN_CONNECTOR =
@@ -103,9 +108,11 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /**
-     * Returns whether this thread is working for a run. The result is also true in a background task, such as an
-     * {@code @Async} method, if the run started the task without propagating the transaction. Calls from that task
-     * would escape the transaction, so they must be rejected even if Reactor sends them from another thread.
+     * Returns whether this thread is working for a run.
+     *
+     * <p>A run may start a background task, such as an {@code @Async} method, without propagating the transaction to
+     * it. The task's calls would escape the transaction, so they must be rejected. This method returns true in such a
+     * task too, so that the calls are rejected even if Reactor sends them from another thread.
      */
     private static boolean worksForRun() {
         try {
@@ -195,10 +202,12 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    // If the policy is still unknown, the application has replaced Spring Boot's connector with its
-                    // own, which may have followed a redirect and dropped the receipts in it. A failed call normally
-                    // needs no receipts, because none of its work commits. In a serializable run, however, even a
-                    // failed call needs them, because its reads must be checked for conflicts.
+                    // If the policy is still unknown, the application has replaced Spring Boot's connector. The
+                    // replacement may have followed a redirect and lost the receipts in the redirect response.
+                    //
+                    // That is normally harmless if the call failed, because none of its work commits anyway. In a
+                    // serializable run, however, the reads of a failed call must still be checked for conflicts, so the
+                    // receipts are always needed.
                     boolean needsReceipts = response.statusCode().value() < 400 || call.isSerializable();
                     boolean mayHaveLostWork = needsReceipts && transport.policy.get() == RedirectPolicy.UNKNOWN;
                     if (!mayHaveLostWork) {

@@ -22,10 +22,17 @@ import org.springframework.web.client.RestTemplate;
  * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
  * that the service has already done. The client's request factory therefore must not follow redirects itself.
  *
- * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. Add this
- * interceptor yourself if you create a client some other way, or if you replace the request factory in one of those
- * builders. Also add it if a service responds with redirects: unless the library knows that the factory does not follow
- * them, it tells services to fail rather than redirect.
+ * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. In the
+ * following cases, add this interceptor yourself with {@link #forFactoryWithoutRedirects}:
+ *
+ * <ul>
+ *   <li>You create a client some other way.
+ *   <li>You replace the request factory in one of Spring Boot's builders.
+ *   <li>A service responds with redirects.
+ * </ul>
+ *
+ * <p>By adding the interceptor, you declare that you have disabled redirects in the request factory. This matters in
+ * the last case: if the factory might follow a redirect, the library tells the service to fail instead of redirecting.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
     /** The name of the request attribute that holds the {@link FirstCall}. */
@@ -38,9 +45,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     static final ClientHttpRequestInitializer BEGIN_CALL = ConcordatInterceptor::beginFirstCall;
 
     /**
-     * The call for a request's first attempt. {@link #BEGIN_CALL} begins it when the request is created, and the
-     * interceptor takes it over when the request is sent. If an outer interceptor retries the request, each retry
-     * begins a new call.
+     * Holds the {@link OutgoingCall} that tracks the first attempt to send a request. {@link #BEGIN_CALL} begins this
+     * call when the request is created, and the interceptor takes it over when the request is sent. If an outer
+     * interceptor retries the request, each retry begins a new call.
      */
     private record FirstCall(OutgoingCall call, AtomicBoolean taken) {}
 

@@ -46,8 +46,8 @@ final class FeignThreadCheck implements InvocationHandler {
             return unchecked.invoke(proxy, method, args);
         }
         if (!Concordat.inTransaction()) {
-            // The result is not needed. This call throws if a run started the current task, such as an @Async method,
-            // without propagating the transaction to it.
+            // This thread may be executing a task, such as an @Async method, that was submitted during a run. If the
+            // transaction was not propagated to the task, begin() throws. It is called only for that check.
             OutgoingCall.begin();
             return unchecked.invoke(proxy, method, args);
         }

@@ -49,7 +49,10 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
         }
     }
 
-    /** Any PriorityOrdered post-processor is registered early, so it sees clients that later post-processors use. */
+    /**
+     * Returns the lowest precedence, because implementing PriorityOrdered is enough. Spring registers this
+     * post-processor before it creates the ordinary ones, so any clients that they depend on are adapted too.
+     */
     @Override
     public int getOrder() {
         return LOWEST_PRECEDENCE;
@@ -88,7 +91,8 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
 
         ProxyFactory factory = new ProxyFactory(bean);
         factory.addAdvice((MethodInterceptor) call -> {
-            // A reactive result would send its request later, in the run of its subscriber.
+            // A method with a reactive return type sends nothing until the application subscribes. By then, callOutside
+            // has returned, so the request would join the subscriber's run.
             boolean sendsLater = ReactiveAdapterRegistry.getSharedInstance()
                             .getAdapter(call.getMethod().getReturnType())
                     != null;

@@ -123,8 +123,8 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     private static void adapt(RestTemplate template) {
         List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
 
-        // A factory that follows redirects would hide the receipts in a redirect response. If the application added
-        // ConcordatInterceptor itself, it was required to disable redirects first, so assume that it did.
+        // A factory that follows redirects would hide the receipts in a redirect response. Applications must disable
+        // redirects before adding ConcordatInterceptor, so if the interceptor is present, assume that they are off.
         boolean redirectsAreOff = others.removeIf(ConcordatInterceptor.class::isInstance);
         if (!redirectsAreOff && !needsInterceptor(template.getClientHttpRequestInitializers())) {
             return;

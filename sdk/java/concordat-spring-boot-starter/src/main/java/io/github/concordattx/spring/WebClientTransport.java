@@ -63,9 +63,9 @@ final class WebClientTransport implements Transport<ClientResponse> {
     private record Body(byte[] bytes, MediaType type) {}
 
     /**
-     * The client's redirect policy. It may remain unknown until the first request is sent. It is then set by
-     * {@link #choose}, or by a second {@link ConcordatExchangeFilter}, which the application can add to declare that it
-     * has disabled redirects.
+     * The client's redirect policy. It may remain unknown until the first request is sent, at which point
+     * {@link #choose} normally sets it. An application can also declare that redirects are disabled by adding a second
+     * {@link ConcordatExchangeFilter}. That filter then sets the policy.
      */
     final AtomicReference<RedirectPolicy> policy;
 

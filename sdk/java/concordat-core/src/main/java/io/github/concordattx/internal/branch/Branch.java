@@ -60,10 +60,16 @@ public final class Branch {
     /** The sessions that execute statements in the branch. They determine whether its connection can be reused. */
     public interface Users {
         /**
-         * Returns whether the connection's settings are as the application intended, so that it is safe to reuse. An
-         * application may run SET ROLE, for example, and then RESET ROLE before it closes the connection. The role
-         * would leak to the next user if the library rejected the RESET, if a rollback undid it, or if the branch ended
-         * before the application sent it.
+         * Returns whether the connection's settings are as the application intended, so that it is safe to reuse.
+         *
+         * <p>For example, an application may run SET ROLE, and then RESET ROLE before it closes the connection. The
+         * role would still leak to the connection's next user in any of these cases:
+         *
+         * <ul>
+         *   <li>The library rejected the RESET.
+         *   <li>A rollback undid the RESET.
+         *   <li>The branch ended before the application sent the RESET.
+         * </ul>
          *
          * @param finished whether the database transaction ended without rolling back the sessions' work
          */
@@ -300,8 +306,8 @@ public final class Branch {
                 if (isRefusalOfRoutine) {
                     throw recorded;
                 }
-                // Rethrow the original error, because the connection may have been lost during the application's own
-                // statement.
+                // The branch was not refused, so the error means that the connection was lost. That may have happened
+                // during the application's own statement, so give the application the driver's original error.
                 throw e;
             }
 
@@ -322,8 +328,8 @@ public final class Branch {
     }
 
     /**
-     * Acquires a connection, waiting up to {@code poolWait} milliseconds. A held branch first acquires a permit from
-     * {@code permits}, which is null for other branches.
+     * Acquires a connection, waiting up to {@code poolWait} milliseconds. If the branch is part of a hold, it first
+     * takes a permit from {@code permits}, which limits the number of held connections. Otherwise, pass null.
      */
     public void connect(long poolWait, Semaphore permits) throws SQLException {
         long wait = Math.min(poolWait, run.timeLeft() + 1);
@@ -410,8 +416,9 @@ public final class Branch {
     public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
         if (state == State.NOT_BEGUN) {
-            // Read the connection's default level before the branch overrides it. A later local transaction or call
-            // that specifies no level expects that default, and must be rejected if the branch's level is weaker.
+            // Save the connection's default level before the branch overrides it. If a later local transaction or call
+            // does not specify a level, it expects to run at the default. The library needs the saved value to reject
+            // that work if the branch is running at a weaker level.
             boolean mayBeWeaker = (options.isolation() == Isolation.DEFAULT || run.isHeldCall())
                     && wanted != Isolation.DEFAULT
                     && wanted != Isolation.SERIALIZABLE;
@@ -690,9 +697,9 @@ public final class Branch {
     }
 
     /**
-     * Runs up to two final queries before the connection returns to the pool. One checks whether a later write could
-     * lose an update (see {@link #mayHaveProtectedRead}). The other fetches the participant's name for a failure
-     * report.
+     * Runs up to two final queries before the connection returns to the pool. The first checks whether the branch's
+     * reads must be reported to the caller to prevent a lost update (see {@link #mayHaveProtectedRead}). The second
+     * fetches the participant's name for a failure report.
      */
     private void inspectEndedBranch() throws SQLException {
         if (mayHaveProtectedRead()) {

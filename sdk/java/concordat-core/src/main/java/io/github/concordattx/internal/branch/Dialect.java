@@ -67,8 +67,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Whether the application opened the connection before the run. If so, its session locks must be preserved. */
     boolean borrowed;
     /**
-     * Whether the session's read-only default may have changed. The database applies that default only to real
-     * transactions, so the library must apply it to local transactions, which are savepoints.
+     * Whether the session's read-only default may have changed. Local transactions are only savepoints, so the database
+     * does not apply that default to them. The library must apply it instead.
      */
     private boolean readOnlyMayDiffer;
 
@@ -157,8 +157,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     // Branch lifecycle
 
     /**
-     * Begins the database transaction. Unless {@code independent} is set, the database refuses the branch if the run
-     * already has another branch there.
+     * Begins the database transaction. If the run already has a branch in this database, the database refuses the new
+     * one, unless {@code independent} is set.
      */
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
@@ -201,8 +201,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     void restoreSession() throws SQLException {}
 
     /**
-     * Rolls back an unprepared branch. This must always contact the server, because after a failed commit
-     * {@link OnePhase} treats a successful rollback as evidence that the server did not crash.
+     * Rolls back an unprepared branch.
+     *
+     * <p>Implementations must always contact the server. When a one-phase commit fails, {@link OnePhase} rolls the
+     * branch back. If that rollback succeeds, it concludes that the server did not crash during the commit.
      */
     abstract void rollback() throws SQLException;
 
@@ -223,11 +225,13 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     /**
-     * Returns the participant names under which the database is registered, or an empty list if the given isolation
-     * level does not prevent lost updates there. Call this after the branch ends.
+     * Returns the participants that the run must no longer write to. Call this after the branch ends.
      *
-     * <p>The run must not write to these participants afterwards. The isolation level offers no protection once the
-     * branch has ended, so a write based on the branch's reads could overwrite a concurrent update.
+     * <p>Suppose that the branch read a balance at an isolation level that prevents lost updates. That protection ends
+     * with the branch. If the run then wrote a new balance in another branch, it could overwrite a concurrent update.
+     *
+     * @return all participant names under which this database is registered. The list is empty if {@code level} does
+     *     not prevent lost updates in this database, because there is then no protection to lose
      */
     List<String> protectedReads(Isolation level) throws SQLException {
         return List.of();
@@ -330,7 +334,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return hasWritten();
     }
 
-    /** Returns whether each savepoint that writes uses an entry in the server's small subtransaction cache. */
+    /** Returns whether the server's small subtransaction cache needs an entry for each savepoint with writes. */
     public boolean hasSubtransactions() {
         return false;
     }
@@ -339,9 +343,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      * Returns a probe that asks the database whether the branch has written since this method was called. The SQL text
      * alone cannot show that, because a SELECT may call a stored function that writes.
      *
-     * <p>Set a savepoint immediately after calling this method. In PostgreSQL, the probe checks for writes in the
-     * outermost savepoint, ignoring those that mark the start of each call in a hold. The probe is therefore valid only
-     * while the new savepoint is in that position.
+     * <p>Set a savepoint immediately after calling this method. In PostgreSQL, the probe is valid only while that
+     * savepoint is the outermost one. (In a hold, each call also starts with a savepoint, but those savepoints do not
+     * count.)
      */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -444,8 +448,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         if (sqlState.equals("53200")) { // The server has reached max_prepared_transactions.
             return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
         } else if (sqlState.equals("YC001") && secondCall.find()) {
-            // The run has tried to begin a second branch in this database. The usual remedy is a hold, but a caller
-            // cannot share a service's held branch, so it gets different advice.
+            // The run has tried to begin a second branch in this database. A service can usually avoid this by using a
+            // hold. A caller needs different advice, because it cannot share a branch that a service is holding.
             String advice = state.role == RunState.Role.SERVICE
                     ? state.holding.adviceForSecondCall()
                     : Holding.adviceForSameDatabase();

@@ -54,7 +54,10 @@ final class Mysql extends Dialect {
 
     /** Whether the SQL of any statement looked like a write, which makes comparing the counters unnecessary. */
     private boolean lookedLikeWrite;
-    /** The write counters from just before the first statement that looked like a read, or null if not yet taken. */
+    /**
+     * The baseline for detecting hidden writes, or null if it has not been recorded yet. It holds the write counters as
+     * they were just before the first statement that looked like a read.
+     */
     private List<String> initialCounters;
     /** The cached write counters, or null if a statement may have changed them. */
     private List<String> counters;
@@ -85,10 +88,13 @@ final class Mysql extends Dialect {
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
-            // Keep begin_branch from being replayed. With transactionReplay, the MariaDB driver replays the transaction
-            // in a new session after losing its connection, and version 3.4 also replays the statement just before the
-            // transaction. If that were begin_branch, the library would mistake the new session for the original, and
-            // the work could be committed twice. Sending a no-op in between prevents this.
+            // Send a no-op, so that the driver never replays begin_branch.
+            //
+            // With transactionReplay, the MariaDB driver recovers from a lost connection by replaying the transaction
+            // in a new session. The library detects this because the new session lacks a variable that begin_branch
+            // sets. However, version 3.4 of the driver also replays the statement that preceded the transaction. If
+            // that statement were begin_branch, the new session would look like the original, and the work could be
+            // committed twice.
             run("DO 0");
         }
         if (isolation != Isolation.DEFAULT) {
@@ -218,10 +224,7 @@ final class Mysql extends Dialect {
         return known.isEmpty() && pool.onlyParticipant != null ? pool.onlyParticipant : known;
     }
 
-    /**
-     * Returns the participant names under which the database is registered, or an empty list if the given isolation
-     * level does not prevent lost updates there.
-     */
+    /** Returns the participants that the run must no longer write to; see {@link Dialect#protectedReads}. */
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
         return ResponseHeader.parseParticipants(

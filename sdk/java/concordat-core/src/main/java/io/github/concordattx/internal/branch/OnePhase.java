@@ -44,11 +44,14 @@ public final class OnePhase {
         });
     }
 
-    /** Ends the branch and returns true if it wrote nothing. Otherwise the branch stays open. */
+    /**
+     * If the branch wrote nothing, ends it and returns true. Otherwise, leaves it open and returns false.
+     */
     private static boolean endIfOnlyRead(Branch branch) throws SQLException {
         Dialect dialect = branch.dialect();
-        // After a failover, a database refuses branches until the cluster has checked it, and a failed run's Release
-        // request triggers that check (F3). This flag makes the caller send one, even though nothing is prepared here.
+        // After a failover, a database refuses branches until the cluster has checked it (rule F3 in
+        // docs/design/failover.md). The caller triggers that check by sending the cluster a Release request when a run
+        // fails. Nothing is prepared here, but set the flag anyway so that the caller sends that request.
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(false)) {
             return false;

@@ -33,9 +33,12 @@ public final class Pool {
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
     /**
-     * The isolation levels at which a PostgreSQL branch has begun successfully. Later branches may begin in the same
-     * round trip as their first statement only at these levels, because an error in a combined round trip is harder to
-     * attribute. Success at one level says nothing about another: a standby, for example, rejects only SERIALIZABLE.
+     * The isolation levels at which a PostgreSQL branch has begun successfully.
+     *
+     * <p>The library can save a round trip by sending BEGIN together with the application's first statement. If that
+     * round trip fails, however, it is harder to tell which part caused the error. The library therefore combines the
+     * two only at levels that have already worked. Each level is tracked separately, because a server may reject just
+     * one of them. For example, a standby rejects only SERIALIZABLE.
      */
     final Set<Isolation> provenLevels = ConcurrentHashMap.newKeySet();
     /** Whether the database is PostgreSQL. It is false until the first branch has connected. */
@@ -87,8 +90,9 @@ public final class Pool {
     }
 
     /**
-     * Copies the auto-commit mode from another wrapper of the same pool. A wrapper learns the mode when it acquires a
-     * connection. Two wrappers of one pool share a branch, however, and only one of them acquires its connection.
+     * Copies the auto-commit mode from another wrapper of the same pool. A wrapper normally learns the mode when it
+     * acquires a connection. But if the application wraps a pool twice, both wrappers share one branch, so only the
+     * first wrapper acquires a connection. The second must copy the mode from the first.
      */
     public void inheritAutoCommit(Pool other) {
         autoCommit = other.autoCommit;

@@ -140,8 +140,8 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Writes the marker row that will prove a commit, and prepares the transaction. In a serializable run, a second,
-     * short transaction then checks the prepared branch for conflicts with other serializable branches.
+     * Writes the marker row that will prove a commit, and prepares the transaction. In a serializable run, a short
+     * follow-up transaction then checks the prepared branch for conflicts with other serializable branches.
      */
     @Override
     void prepare(long watchedUntil) throws SQLException {
@@ -186,9 +186,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Runs a step. If the step fails, this clears the cached receipts of all the pool's connections. The cause may be a
-     * database restart or failover, which makes all those receipts stale, so a retry on another connection would
-     * otherwise fail too.
+     * Runs a step, and clears the pool's entire receipt cache if the step fails. The failure may be due to a database
+     * restart or failover, which makes every cached receipt stale. If the cache were kept, a retry on another
+     * connection would fail too.
      */
     private <T> T forgettingReceiptsOnError(Work<T, SQLException> step) throws SQLException {
         try {
@@ -209,8 +209,8 @@ final class Postgres extends Dialect {
         if (!begun || !usedSessionLocks) { // Keep any earlier locks, such as those taken by a connect hook.
             run("ROLLBACK");
         } else {
-            // Release the branch's session locks before the connection returns to the pool. Use the same round trip,
-            // because a connection pooler may route the next one to a different session.
+            // Release the branch's session locks before the connection returns to the pool. Send the unlock together
+            // with the ROLLBACK, because a connection pooler could route a separate statement to a different session.
             String unlock = exemptLocks.isEmpty()
                     ? "SELECT pg_catalog.pg_advisory_unlock_all()"
                     : "CALL concordat.release_locks('" + exemptLocks + "')";
@@ -291,8 +291,9 @@ final class Postgres extends Dialect {
 
     @Override
     public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
-        // Save the settings that the statement will change, so that they can be restored. Session-level settings need
-        // this only in a hold, where the next call must not inherit them.
+        // Before the statement changes any settings, save their values so that they can be restored. This is always
+        // necessary for SET LOCAL. For a session-level SET, it is necessary only in a hold, because the next call must
+        // not inherit the change.
         if (!text.localSettings().isEmpty()
                 || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
             tracksSettings = true;
@@ -344,9 +345,9 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Tells the database that the application deliberately changed the session settings named in the statement. This is
-     * needed even if the branch does not track settings, because mark_branch rejects any unannounced change of role or
-     * search_path.
+     * Tells the database that the application deliberately changed the session settings named in the statement. Before
+     * the prepare, the mark_branch routine rejects the branch if its role or search_path has changed unexpectedly. It
+     * does so even if the branch does not track settings, so deliberate changes must always be reported.
      */
     @Override
     public void keepSettings(SqlText text) {

@@ -186,8 +186,14 @@ final class Run {
     /** Converts the run's recorded failure into an exception, and decides whether a retry may succeed. */
     private Failed failed(Throwable thrown) {
         Failure failure = request.run.failure();
-        // SECOND_CALL means that a service found another branch of this run in its database. If no earlier response
-        // mentioned that database, a proxy probably delivered the call twice, and a retry may succeed (L3).
+        // SECOND_CALL means that a service found another branch of this run in its database. There are two likely
+        // causes (L3):
+        //
+        //   - The application made two calls that use this database. A retry would fail in the same way.
+        //   - A proxy delivered one call twice. A retry may succeed.
+        //
+        // In the first case, the response to the earlier call would normally have named the database. If no earlier
+        // response named it, assume the second case.
         boolean repeatedCall = failure.kind() == Failure.Kind.SECOND_CALL
                 && !request.run.receipts.protectedReads().contains(failure.participant())
                 && request.run.receipts.all().stream()
@@ -239,10 +245,12 @@ final class Run {
     }
 
     /**
-     * Returns whether the Submit must name this run in addition to the transaction id. Receipts always belong to a
-     * specific run, so a Submit with receipts must name it. The run is also needed if the application chose the id,
-     * because the cluster must be able to distinguish this Submit from another caller's Submit with the same id and
-     * payloads.
+     * Returns whether the Submit must identify the run as well as the transaction. This is necessary in two cases.
+     *
+     * <p>The first is when the Submit has receipts, because receipts always belong to a specific run.
+     *
+     * <p>The second is when the application chose the transaction id. Two callers could then submit the same id with
+     * the same payloads, and the cluster needs the run to tell them apart.
      */
     private boolean namesRun() {
         return chosenId || !all().isEmpty();
@@ -321,8 +329,9 @@ final class Run {
             throw new Failed(UnknownOutcomes.unanswered(request.run.id, error), false);
         }
 
-        // The cluster rejected or aborted the run. Unless the Release confirmed the abort, the prepared branches are
-        // left to the agents, and callbacks receive UNDECIDED. The cluster's error says whether a new run may succeed.
+        // The cluster rejected or aborted the run. If the Release confirmed the abort, the caller's branches were
+        // rolled back above. Otherwise, they are left to the agents, and callbacks receive UNDECIDED. The cluster's
+        // error says whether a new run may succeed.
         if (tries.last.action() != ClusterClient.NextAction.RETRY) {
             throw new Failed(error, false);
         }

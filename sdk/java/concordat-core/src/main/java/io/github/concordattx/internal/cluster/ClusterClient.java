@@ -60,7 +60,7 @@ public final class ClusterClient {
     private static final long RELEASE_WAIT = 1000;
     private static final long RELEASE_TIMEOUT = 10_000;
     private static final long REPORT_TIMEOUT = 1000;
-    /** How long leader discovery keeps waiting for the leader's response once another usable node has responded. */
+    /** How much longer to wait for the leader's status after another node has returned a usable one. */
     private static final long LEADER_WAIT = 100;
 
     /** How long a cached status is used before the nodes are queried again. */
@@ -104,9 +104,12 @@ public final class ClusterClient {
         }
 
         /**
-         * Returns the Concordat-Cluster header for a run that began with this status. If the cluster has since been
-         * restored, the header names the new timeline. But if {@code latest}, the most recent status, comes from an
-         * unrelated cluster, the header still names the original cluster, because no other can know the run's outcome.
+         * Returns the Concordat-Cluster header for a run that began with this status. The header names the cluster that
+         * a request is meant for.
+         *
+         * <p>The value normally comes from {@code latest}, the most recent status, so that it names the new timeline
+         * after a restore. If {@code latest} has a different cluster id, however, the original value is kept. An
+         * unrelated cluster cannot know the run's outcome.
          */
         String clusterHeaderFor(Status latest) {
             String idAndSlash = cluster.substring(0, cluster.indexOf('/') + 1);
@@ -240,7 +243,7 @@ public final class ClusterClient {
     /** The cached status, or null if the last discovery found no leader or a try has failed since. */
     private volatile Status status;
 
-    /** One node's error if the last discovery failed on every node, and otherwise null. */
+    /** If every node failed during the last discovery, this is one of their errors. Otherwise, it is null. */
     private volatile Reply searchError;
 
     /** The node at which a try last failed, or -1. The next discovery avoids this node. */
@@ -447,9 +450,11 @@ public final class ClusterClient {
     }
 
     /**
-     * Sends a Submit. If {@code blocksRuns} is set, no new run starts while the Submit is being resent after an
-     * unanswered try (L8). Pass false for a Submit with payloads, because a missing answer may then indicate a slow
-     * participant rather than a missing leader.
+     * Sends a Submit.
+     *
+     * <p>If a try gets no answer, the cluster may have no leader. Set {@code blocksRuns} to make new runs wait until
+     * the client stops resending the Submit (L8). Pass false for a Submit with payloads, which can go unanswered simply
+     * because a participant is slow.
      */
     public Tries submit(Status start, Map<String, Object> body, long deadline, boolean blocksRuns) {
         return call(start, message(SUBMIT, body), deadline, blocksRuns);

@@ -121,8 +121,9 @@ record Credentials(String identity, String authorities) {
     }
 
     /**
-     * Rejects server certificates whose SPIFFE role is not "node". The JDK's host name check is not enough, because a
-     * participant that runs on the same host as a node would also pass it: the same CA issues both certificates.
+     * Rejects server certificates whose SPIFFE role is not "node". The JDK's host name check is not enough, because the
+     * same CA issues certificates to both nodes and participants. A participant on the same host as a node would pass
+     * that check.
      */
     private record OnlyNodes(X509TrustManager trust) implements X509TrustManager {
         @Override

@@ -54,7 +54,10 @@ final class CallSeparation implements CallBoundary {
     private boolean hasStatement;
     /** Whether the call is assumed to have written, because a statement either looked like a write or failed. */
     private boolean wrote;
-    /** Whether the call has sent a statement since the database last confirmed that it had not written. */
+    /**
+     * Whether the call may have written. Every statement sets this flag. It is cleared when the database confirms that
+     * the call has written nothing.
+     */
     private boolean mayHaveWritten;
 
     /** Whether the call leaves behind a session change that cannot be restored. Once set, this stays set. */
@@ -116,8 +119,8 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Rejects a write if an earlier call's rollback released its row locks. Before the call's first statement, this
-     * method also sets the call's savepoint. An error in setting it fails the run.
+     * Rejects a write if an earlier call lost its row locks in a rollback. Before the current call's first statement,
+     * this method also sets the call's savepoint. If the savepoint cannot be set, the run fails.
      */
     @Override
     public void beforeStatement(Branch branch, SqlText text) {
@@ -146,10 +149,9 @@ final class CallSeparation implements CallBoundary {
 
     /** Sets the savepoint that marks the start of the current call. */
     private void setSavepoint(Dialect dialect) throws SQLException {
-        // Skip the probe if the first statement looks like a write, because callHasWritten then knows the answer. The
-        // exception is when an earlier call has lost its locks: checkLostLocksAfterCall must then ask the database
-        // whether this call really wrote. A probe monitors the next savepoint to be set, so it must be created before
-        // the savepoint.
+        // Create the write probe first, because it monitors the savepoint that is set next. The probe has two uses:
+        // - callHasWritten needs it to detect hidden writes, unless a statement already looks like a write.
+        // - checkLostLocksAfterCall always needs it if an earlier call has lost its locks.
         writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
         dialect.setSavepoint(savepoint(step));
     }
@@ -163,8 +165,8 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Treats a failed statement as a write, because it may have taken locks. The library cannot ask the database
-     * whether it did, since PostgreSQL may reject further queries after the error.
+     * Treats a failed statement as a write, because it may have taken locks. The library cannot ask the database what
+     * the statement did: after an error, PostgreSQL may reject further queries.
      */
     @Override
     public void statementFailed() {
@@ -205,8 +207,8 @@ final class CallSeparation implements CallBoundary {
     }
 
     /**
-     * Returns false only if the call is known not to have written. This sends no query, and counts even writes that
-     * were rolled back.
+     * Returns whether the call may have written, without querying the database. Writes count even if they were rolled
+     * back.
      */
     boolean callMayHaveWritten() {
         return mayHaveWritten;
@@ -217,9 +219,16 @@ final class CallSeparation implements CallBoundary {
      * example because a response was lost, so their writes must not commit.
      *
      * <p>This rolls back to a savepoint, and never restarts the database transaction, so that the branch keeps its
-     * snapshot. The caller may depend on that snapshot even if a discarded step established it. For example, the caller
-     * calls service A, which reads from this service and responds with 404 because of what it read. This service's step
-     * may be discarded because the call to A failed, but the caller can still act on the 404.
+     * snapshot. The caller may depend on that snapshot even if it was taken during a discarded step.
+     *
+     * <p>For example, suppose that this is a stock service:
+     *
+     * <ol>
+     *   <li>An order service looks up an item here, and finds nothing.
+     *   <li>The order service returns 404 to the caller. A 404 counts as a failed call, so the lookup step may be
+     *     discarded.
+     *   <li>The caller sees the 404 and creates the item. That write must use the same snapshot as the lookup.
+     * </ol>
      */
     void rewind(Dialect dialect, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);

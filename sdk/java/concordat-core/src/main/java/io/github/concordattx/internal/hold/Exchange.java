@@ -218,9 +218,11 @@ public final class Exchange<R> {
     }
 
     /**
-     * Returns whether the library will consume a response itself. It consumes the response to a request that ends a
-     * hold, and any response that causes it to resend, follow a redirect or throw. The transport must keep such a
-     * response away from the application's body decoder.
+     * Returns whether the library will consume a response itself. The transport must not pass such a response to the
+     * application's body decoder.
+     *
+     * <p>The library consumes a response if it is going to resend the request, follow a redirect or throw an exception.
+     * It also consumes the response whenever it has asked a service to end a hold.
      */
     private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
         ResponseHeader header = verify(sent, status, received);

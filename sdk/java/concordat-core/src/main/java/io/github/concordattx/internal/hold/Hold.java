@@ -103,8 +103,9 @@ public final class Hold {
             active = call;
             call.enter(this);
 
-            // Keep the steps up to and including the one that the ticket names. If that step is gone, a request with an
-            // older ticket has rolled back work that this call depends on.
+            // Keep the steps up to and including the one that the ticket names. That step may already have been rolled
+            // back by a request with an older ticket. If so, this call must fail, because it depends on that step's
+            // work.
             stepsToKeep = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
             if (stepsToKeep == 0) {
                 throw call.run.fail(Failure.lostHold(
@@ -218,10 +219,10 @@ public final class Hold {
     /**
      * Rolls back the hold at its caller's request, and returns the response header.
      *
-     * <p>The run may continue, and may base a write on something that this hold read. The isolation level no longer
-     * protects that write from a lost update, because the reading transaction has ended. The header therefore lists the
-     * databases that were read at an isolation level that normally prevents lost updates, and a later write to any of
-     * them fails the run.
+     * <p>The run may continue after the rollback, which creates a risk of lost updates. Suppose that the hold read a
+     * balance at an isolation level that prevents lost updates. That protection ends with the rollback. If the run then
+     * wrote a new balance, it could overwrite a concurrent update. The header therefore lists every database that the
+     * hold read at such a level. If the run later writes to one of them, it fails.
      *
      * <p>The list covers both this hold and the holds that it began in other services. If the list may be incomplete,
      * the header reports the hold as lost, which fails the run.
@@ -312,9 +313,11 @@ public final class Hold {
     }
 
     /**
-     * Drops the hold if it has expired or lost a connection. If a run finishes without ending the hold, for example
-     * because the ticket never reached the caller, the database's agent kills the hold's session. Only this periodic
-     * check notices the dead connection and frees its slot in the pool.
+     * Drops the hold if it has expired or lost a connection.
+     *
+     * <p>A run can finish without ending its hold, for example if the ticket never reached the caller. The agent then
+     * kills the hold's database session. This periodic check is the only way for the service to notice the dead
+     * connection and free its slot in the pool.
      */
     private void check() {
         List<HeldBranch> idle;

@@ -21,8 +21,8 @@ import javax.sql.DataSource;
  * docs/design/libraries/hold.md.
  *
  * <p>A hold keeps a run's database transaction open between calls, along with its connection and row locks. Without
- * limits, holds could exhaust the connection pool, or requests waiting for those row locks could occupy every server
- * thread. When no thread is free, the service answers "busy" and the sender tries again.
+ * limits, holds could exhaust the connection pool. In addition, every server thread could end up waiting for a row that
+ * a hold has locked. When no thread is free, the service answers "busy" and the sender tries again.
  */
 public final class Holder {
     /** The default limit on held connections for a pool whose size is unlimited or unknown. */

@@ -21,7 +21,7 @@ import java.util.concurrent.TimeUnit;
  *
  * <p>The service keeps its branch open, and has returned a {@link Ticket} that identifies the hold. This request must
  * eventually send the ticket back, asking the service either to prepare the work or to <em>drop</em> it, that is, roll
- * it back. The ticket is sent with the original call's URL, credentials and client, so that it passes through the same
+ * it back. The ticket is sent using the original call's URL, credentials and client, so that it passes through the same
  * gateways. See H5 in docs/design/libraries/hold.md.
  *
  * @param ticket the first ticket that the service returned

@@ -79,11 +79,13 @@ public final class Sender {
     }
 
     /**
-     * Rolls back the holds that the request has begun, and waits for each service to report where it read. Use this
-     * instead of {@link #dropHolds} if the run may still commit. Suppose that a hold read a balance, and the
-     * application later writes the new balance. The write runs in a new database transaction, so it could overwrite a
-     * concurrent update. The library therefore rejects later writes to the reported databases. If a service sends no
-     * report, the run fails.
+     * Rolls back the holds that the request has begun, and waits for each service to report the databases that it read
+     * from. If a service sends no report, the run fails. Use this instead of {@link #dropHolds} if the run may still
+     * commit.
+     *
+     * <p>The reports prevent lost updates. Suppose that a service reads a balance, and its hold is then rolled back. If
+     * the application later writes a new balance, the write runs in a new database transaction and could overwrite a
+     * concurrent update. The library therefore rejects later writes to the reported databases.
      */
     public void dropHoldsAndLearnReads() {
         tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));

@@ -149,8 +149,9 @@ public final class Handle {
             throw new SQLException("this connection has an open local transaction in transaction " + id
                     + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes one");
         }
-        // The application's settings or open transaction are on the physical connection that the branch used. Unless
-        // the handle got that connection back, its next statement would silently run with the wrong schema or role.
+        // The application's settings or open transaction are on the physical connection that the branch used. The
+        // handle can continue only if it got that connection back. On any other connection, its next statement would
+        // silently run with the wrong schema or role.
         if ((hasSettings || inOwnTransaction) && own != session.connection) {
             throw new SQLException(
                     "the settings of this connection stay with transaction " + id + ". Use another connection",

@@ -198,9 +198,9 @@ public final class LocalBranch {
     }
 
     /**
-     * Decides what happens to the physical connection when the branch has ended. It is handed to a JDBC connection that
-     * the application still has open, returned to the pool, or discarded. In all methods, {@code finished} is false if
-     * the branch was rolled back.
+     * Decides what happens to the physical connection when the branch has ended. The connection is either returned to
+     * the pool, discarded, or given to a {@link Handle} that is still open. In all methods, {@code finished} is false
+     * if the branch was rolled back.
      */
     private final class ConnectionReuse implements Branch.Users {
         /**
@@ -221,17 +221,19 @@ public final class LocalBranch {
          */
         @Override
         public boolean leaveIntendedSettings(boolean finished) {
-            // In a hold, any change to a setting makes the connection unsafe to reuse. The library restores the
-            // original values between calls, but the restored values last only until the branch is prepared. Even if
-            // the application reset the setting itself, it may have done so in a call that was rolled back.
+            // In a hold, any change to a setting makes the connection unsafe to reuse, for two reasons. First, the
+            // library reverts the change between calls, but only temporarily: the changed value comes back once the
+            // branch is prepared. Second, even if the application reset the setting itself, the call that did so may
+            // have been rolled back.
             boolean changed = settings.wereTouched() || calls.hasChangedSession();
             if (finished) {
                 return run.isHeldCall() ? !changed : settings.belongOnlyTo(nextOwner(true));
             }
 
-            // If the application changed a setting and later reset it, the rollback may have undone the reset. That is
-            // harmless only if the rollback undid the change too. PostgreSQL does roll back settings, but cannot undo a
-            // change that a lender made before the branch began.
+            // The branch was rolled back. In PostgreSQL, this returns the settings to the values that they had when the
+            // branch began. That is safe for a connection from the pool, but not for a borrowed one. For example,
+            // suppose that the lender selected a tenant before the run, and cleared it during the run. The rollback
+            // would bring that tenant back.
             boolean rolledBackToPoolState = branch.dialect().rollsBackSettings() && lender == null;
             return rolledBackToPoolState || !changed;
         }

@@ -26,15 +26,16 @@ import java.util.concurrent.locks.Condition;
  * <ol>
  *   <li>A reads, and becomes current.
  *   <li>B updates a row. A has nothing to undo, so its savepoints are released, and B becomes current.
- *   <li>A reads again. B must keep its savepoint in case it rolls back, so A waits for B to end. If both are on one
- *       thread, or the wait times out, A's query runs inside B's savepoint, where it sees B's update. This is called
- *       reading <em>beside</em> B. A write by A would fail at this point.
+ *   <li>A reads again. B must keep its savepoint in case it rolls back, so A normally waits for B to end.
+ *   <li>If the wait times out, or if A cannot wait because B is on the same thread, A's query runs inside B's
+ *       savepoint. This is called reading <em>beside</em> B. The query sees B's uncommitted update. A write by A would
+ *       fail at this point.
  *   <li>B commits, and A can become current again. If B rolls back instead, any read beside it was a dirty read, and
  *       the run cannot commit.
  * </ol>
  *
- * <p>The run fails if the result could not have come from executing the transactions one after another. All methods
- * require the branch's lock.
+ * <p>The result must be the same as if the transactions had run one after another. Otherwise, the run fails. All
+ * methods require the branch's lock.
  */
 final class Overlap {
     private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
@@ -66,8 +67,8 @@ final class Overlap {
     /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
     /**
-     * A writer that was still open when another transaction's wait for it timed out, or null. Later reads run beside
-     * this writer immediately, instead of each waiting for the full timeout.
+     * A writer that has already kept another transaction waiting for the full timeout, or null. Later reads do not wait
+     * for this writer again, and run beside it immediately.
      */
     private SavepointTransaction overdueWriter;
     /** The local transaction that a test already had open when the run began, or null. Used only in test mode. */
@@ -332,8 +333,8 @@ final class Overlap {
     }
 
     /**
-     * Tracks the savepoints that the application sets in SQL. They are released when another transaction becomes
-     * current, so the library must be able to recreate them when their own transaction resumes.
+     * Tracks the savepoints that the application sets in SQL. A transaction loses its savepoints when another
+     * transaction becomes current. The library uses this record to recreate them when the first transaction resumes.
      */
     private void trackSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         if (command.verb().equals("savepoint")) {

@@ -101,9 +101,9 @@ final class SavepointTransaction {
     /** Whether a statement changed a session setting that a rollback would have to revert. */
     private boolean changedSession;
     /**
-     * Whether SET LOCAL ran after an application savepoint. If so, the transaction cannot be suspended: {@link #resume}
-     * reapplies all settings before it recreates the application's savepoints, so a rollback to that savepoint would no
-     * longer undo the SET LOCAL.
+     * Whether the application set a savepoint and then ran SET LOCAL. If so, the transaction cannot be suspended,
+     * because {@link #resume} would replay the two in the wrong order: first the setting, and then the savepoint. A
+     * rollback to that savepoint would no longer undo the SET LOCAL.
      */
     private boolean changedSettingsAfterMark;
     /** Whether a statement failed in PostgreSQL, which then rejects further statements until a rollback. */
@@ -152,9 +152,11 @@ final class SavepointTransaction {
             readOnly = dialect.isReadOnlyByDefault();
         }
 
-        // Setting up the write probe can cost a query, so avoid it where possible. A read-only transaction always gets
-        // a probe, to detect violations. Other transactions need none if the SQL text already shows a write. An
-        // auto-commit statement also needs none if no other open transaction has read data.
+        // Setting up the write probe can cost a query, so avoid it where possible. The first matching rule applies:
+        // - A read-only transaction always gets a probe, to detect violations.
+        // - If the SQL text already shows a write, no probe is needed.
+        // - An auto-commit statement gets a probe only if another open transaction has read data.
+        // - Any other transaction gets a probe.
         boolean mayNeedProbe = kind != Kind.STATEMENT || othersHaveRead;
         writeProbe = readOnly || (mayNeedProbe && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
 

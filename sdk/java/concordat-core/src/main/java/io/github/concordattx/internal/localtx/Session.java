@@ -231,8 +231,9 @@ public final class Session {
     }
 
     /**
-     * Begins the next local transaction without waiting for its first statement. If the application calls a service and
-     * then rolls back, the library can thus tell that the call was part of the rolled-back transaction.
+     * Begins the next local transaction without waiting for its first statement. The application might call a service
+     * before executing any SQL, and then roll back. The library needs to know that the call was part of the rolled-back
+     * transaction.
      */
     private void beginNext() {
         transaction = handle.autoCommit() ? null : overlap.begin(Kind.IMPLICIT);
@@ -289,9 +290,10 @@ public final class Session {
 
     void close() throws SQLException {
         branch.lockedRun(() -> {
-            // If the pool disables auto-commit, every close causes a rollback, whether or not the application intends
-            // one. Treat the rollback as deliberate only if the transaction was begun explicitly or has written data.
-            // Only a deliberate rollback is meant to undo the transaction's service calls too.
+            // Closing a connection rolls back its open transaction. If that rollback is deliberate, the application
+            // also expects the transaction's service calls to be undone. But in a pool with auto-commit disabled, a
+            // transaction is always open, so every close causes a rollback. The rollback therefore counts as deliberate
+            // only if the transaction was begun explicitly or has written data.
             boolean isDeliberate = transaction != null
                     && (transaction.kind == Kind.EXPLICIT
                             || (overlap.isCurrent(transaction) && transaction.hasWritten()));

@@ -129,15 +129,18 @@ final class Settings {
     }
 
     /**
-     * Returns the only open session that has changed settings. Returns null if there is no such session, or if another
-     * session changed settings after it did.
+     * Returns the only open session that has changed settings, or null if there is not exactly one. Also returns null
+     * if that session may still be affected by a change from another session, which has since closed.
      */
     Session soleOwner() {
         List<Session> owners = owners().toList();
         return owners.size() == 1 && open.get(owners.get(0)).expected.isEmpty() ? owners.get(0) : null;
     }
 
-    /** Returns whether no open session other than the given one, which may be null, has changed settings. */
+    /**
+     * Returns whether all other open sessions have left the settings unchanged. If {@code session} is null, every open
+     * session is checked.
+     */
     boolean belongOnlyTo(Session session) {
         return owners().allMatch(owner -> owner.equals(session));
     }

@@ -37,8 +37,9 @@ final class SharedReads {
     }
 
     /**
-     * Carries the state over from a hold's previous call. Otherwise {@link #checkRollback} could detect a write by that
-     * call, even one that was rolled back, and blame it on this call's reads.
+     * Carries the state over from a hold's previous call. If that call wrote, the database continues to report the
+     * write, even after it has been rolled back. Without the inherited state, {@link #checkRollback} could blame that
+     * write on this call's reads.
      */
     void continueAfter(SharedReads earlierCall, boolean itMayHaveWritten) {
         state = earlierCall.state;
@@ -50,9 +51,10 @@ final class SharedReads {
     /**
      * Called before each application statement, to record whether it may write.
      *
-     * <p>A plain read inside a local transaction counts as a possible write, because users are advised to wrap any
-     * query that has side effects in a local transaction. Otherwise, {@link #checkRollback} could later detect that
-     * query's write and wrongly conclude that rolling back a shared savepoint had undone it.
+     * <p>A plain read inside a local transaction counts as a possible write. When a query has hidden side effects,
+     * users are advised to wrap it in a local transaction, so this is where such queries are expected. If the write
+     * went unrecorded, {@link #checkRollback} could detect it later and wrongly blame the reads that shared a
+     * savepoint.
      */
     void beforeStatement(SqlText text, boolean inLocalTransaction) {
         if (text.has(SqlText.Trait.WRITE)) {

@@ -7,10 +7,13 @@ import io.github.concordattx.internal.branch.SqlText;
  * Guards the database session state that savepoints cannot isolate: the snapshot, session-level advisory locks, and
  * settings that the library cannot revert because their names are computed at run time.
  *
- * <p>The application expects its local transactions to be independent, but inside a run they are savepoints on one
- * connection. If two of its JDBC connections take the same advisory lock, for example, both get it at once. This class
- * records which transaction or connection first used each kind of state, and fails the run if that state could affect
- * the results of another. All methods require the branch's lock.
+ * <p>The application expects its local transactions to be independent, but inside a run they are savepoints in one
+ * database session. For example, if two of the application's JDBC connections request the same advisory lock, both get
+ * it at once.
+ *
+ * <p>This class records an owner for each kind of state: the transaction or connection that used it first. The run
+ * fails if that state could affect the results of a different transaction or connection. All methods require the
+ * branch's lock.
  */
 final class SharedState {
     private final Branch branch;
@@ -79,7 +82,10 @@ final class SharedState {
         }
     }
 
-    /** Records whether the transaction has changed a setting that cannot be reverted when it commits. */
+    /**
+     * Records whether the transaction has changed a setting that the library cannot revert. Such a change would remain
+     * in effect after the transaction commits.
+     */
     void recordSettings(SavepointTransaction transaction) {
         settingOwner = transaction.hasUnknownSetting ? transaction : null;
     }

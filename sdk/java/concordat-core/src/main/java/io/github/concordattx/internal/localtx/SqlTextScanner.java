@@ -73,9 +73,9 @@ public final class SqlTextScanner {
             examineCommand();
         }
 
-        // To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value. If one
-        // string runs SET and then SET LOCAL on the same setting, that value is visible only between the two
-        // statements, where the library cannot read it. Report the setting as unknown.
+        // To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value. That is
+        // impossible for a string such as "SET x = 1; SET LOCAL x = 2". The value to restore is 1, but the library has
+        // no chance to read it between the two statements. In this case, report the setting as unknown.
         if (!Collections.disjoint(localSettings, sessionSettings)) {
             localSettings.add(SqlText.UNKNOWN);
         }

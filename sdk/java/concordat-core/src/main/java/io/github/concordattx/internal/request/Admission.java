@@ -33,8 +33,9 @@ import java.util.regex.Pattern;
  *
  * <p>A request joins if its transaction header has a valid signature and its route accepts transactions. If the run
  * uses holds, the header may also carry a <em>ticket</em>, which identifies this service's hold and the replica that
- * owns it. That replica resumes the hold. Any other replica rejects the request, and the sender resends it until it
- * reaches the owner. This class also answers the final request with which a caller prepares or rolls back a hold.
+ * owns it. That replica resumes the hold. Any other replica rejects the request, and the sender keeps resending until
+ * the request reaches the owner. This class also answers the final request with which a caller prepares or rolls back a
+ * hold.
  */
 public final class Admission {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Service");
@@ -134,8 +135,8 @@ public final class Admission {
     }
 
     /**
-     * Serves the request with which a caller prepares or rolls back its hold, and throws {@link Answered} with the
-     * response. For any other request, this method returns without doing anything.
+     * Serves a caller's request to prepare or roll back its hold, and throws {@link Answered} with the response. For
+     * any other request, this method returns without doing anything.
      */
     public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
         boolean endsHold = headers.values(SignedHeader.HEADER).stream().anyMatch(value -> value.contains(";end="));
@@ -153,10 +154,12 @@ public final class Admission {
                     .prepareHold());
         }
 
-        // The sender wants the hold rolled back, but may continue its run and write values based on what the hold read.
-        // Once the reading transaction has ended, the database cannot prevent such a write from causing a lost update.
-        // The response therefore lists the affected databases, and the run must not write to them. If the hold has
-        // already ended, its reads are no longer known, so the run must fail.
+        // The sender wants the hold rolled back, but its run may continue. Suppose that the hold read a balance, and
+        // the run later writes a new balance. The read and the write would be in different database transactions, so
+        // the write could overwrite a concurrent update. The response therefore lists the databases at risk, and the
+        // run must not write to them.
+        //
+        // If the hold has already ended, that list is no longer available, so the run must fail.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
@@ -165,10 +168,11 @@ public final class Admission {
     /**
      * Refuses a serializable run unless the route declares SERIALIZABLE isolation.
      *
-     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. The handler would
-     * read from a snapshot, while requests outside a distributed transaction would stay at the lower level. PostgreSQL
-     * checks serializability only among serializable transactions, so the handler could miss those requests' writes
-     * without getting an error.
+     * <p>Raising the level automatically could break a handler that is correct at READ COMMITTED. At SERIALIZABLE, the
+     * handler would read from a snapshot. Suppose that an ordinary request, outside any distributed transaction,
+     * updates a row after that snapshot is taken. The handler would not see the update. Nor would it get an error:
+     * PostgreSQL detects this conflict only if the writer is also serializable, and the ordinary request still uses
+     * READ COMMITTED.
      */
     private static void checkSerializable(Route route, String method, String path) throws Answered {
         if (route.independent()) {

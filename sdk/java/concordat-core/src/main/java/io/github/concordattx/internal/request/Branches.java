@@ -98,8 +98,8 @@ public final class Branches {
     /**
      * Prepares the branches in parallel. Database errors are recorded as failures of the run instead of being thrown.
      *
-     * @param watched the branch whose outcome the service will poll to choose between its commit and rollback
-     *     callbacks, or null. This branch is prepared even if it is read-only
+     * @param watched the branch that the service will poll for the outcome, or null. The service needs the outcome to
+     *     run its commit or rollback callbacks, so this branch is prepared even if it is read-only
      * @param handlerIsRunning whether the handler is still running, as when it flushes its response before returning
      * @return the receipts of the prepared branches. The list may be incomplete if the run has failed
      */

@@ -136,8 +136,8 @@ public final class Call {
             throw new IOException("the call was cancelled");
         }
 
-        // After a redirect, send the newest tickets. A service takes an older ticket to mean that its last response was
-        // lost, and would roll back the work that it did before redirecting.
+        // After a redirect, send the newest tickets. If a service received an older ticket, it would assume that its
+        // last response was lost, and would roll back the work that preceded the redirect.
         Map<String, Ticket> known = request.sender.tickets.latest();
         known.putAll(tickets);
 
@@ -185,9 +185,9 @@ public final class Call {
         ResponseHeader header = answer.header();
         int status = answer.response().status();
 
-        // The header lists the databases that the service read in branches that have already ended. A write based on
-        // those reads would run in a new branch, and could overwrite a concurrent update. Record the databases, even if
-        // the call failed, so that such a write can be detected.
+        // The service may have read from a database and then ended that branch. If the run later wrote to the same
+        // database, it would use a new branch, and could overwrite a concurrent update. The header lists the databases
+        // at risk. Record them even if the call failed, so that such a write can be detected.
         request.run.receipts.addProtectedReads(header.reads());
 
         // Any reported failure prevents the commit. After a conflict, the application still receives the response.
@@ -200,9 +200,9 @@ public final class Call {
             return;
         }
 
-        // Held work commits only if its ticket is later exchanged for receipts. Reject the response if that is
-        // impossible, either because this request does not use holds or because the ticket does not identify a call in
-        // an open hold.
+        // To commit held work, this request must later send the ticket back and ask the service to prepare. That
+        // requires two things: this request must use holds, and the ticket must identify a call in an open hold.
+        // Otherwise, reject the response.
         boolean ticketsAreUsable =
                 header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
         if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {

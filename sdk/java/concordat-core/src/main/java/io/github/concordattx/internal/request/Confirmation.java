@@ -37,7 +37,10 @@ final class Confirmation {
         return run.terms.serializable() && !withheld.get();
     }
 
-    /** Records that the request left its calls' branches out of the commit, so their reads will not be validated. */
+    /**
+     * Records that some downstream reads will not be validated. This happens when the request calls other services and
+     * then excludes their branches from the commit.
+     */
     void withhold() {
         withheld.set(true);
     }
@@ -58,9 +61,12 @@ final class Confirmation {
         // If the service never responded, the application learned nothing that it could act on.
         boolean isNoResponse = target.gaveNoResponse(status, header);
 
-        // A header reports work by listing receipts, or tickets (which identify held branches) that are not read-only.
-        // A service never reports work with an error status, so that combination suggests that a gateway changed the
-        // status. The service's branches are then left out of the commit, so its confirmation no longer applies.
+        // Check whether the service reported work to commit. It does so by returning receipts or, if it holds its
+        // branches open, by returning tickets without the read-only flag.
+        //
+        // A service never reports work in an error response. If this response has both work and an error status, a
+        // gateway has probably changed the status. The error keeps the service's branches out of the commit, so the
+        // service's confirmation no longer applies.
         boolean hasWrites = !header.value().equals(ResponseHeader.NONE)
                 || (!header.tickets().isEmpty() && !header.readOnly());
         boolean ignoresWork = status >= 400 && hasWrites;

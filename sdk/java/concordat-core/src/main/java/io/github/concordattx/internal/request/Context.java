@@ -10,13 +10,16 @@ import java.util.Map;
  * The thread-local state through which data sources and HTTP clients find the current request. It is set while a
  * handler or transaction function runs, and can be propagated to tasks on other threads.
  *
+ * <p>A task's context also records where the task came from. Suppose that a thread starts a task inside a local
+ * transaction, and then rolls that transaction back. The library needs to know that the task's calls and callbacks were
+ * part of the rolled-back work. It determines this from the task's position in {@link Effects}, the request's history.
+ *
  * @param request the request, or null for outside work
  * @param joined whether the thread takes part in the request. It is false for a task that was handed to an executor
  *     without {@code Concordat.propagate}. Such a task's statements and calls are rejected, because they would commit
  *     outside the transaction
- * @param parents the threads that passed the request on to this thread, each mapped to the position in the request's
- *     {@link Effects} history at which it did so. If a thread starts a task inside a local transaction and then rolls
- *     back, the position shows that the task's calls and callbacks belonged to that transaction
+ * @param parents the threads that passed the request on to this thread. Each is mapped to the position of its hand-over
+ *     in the request's history
  */
 public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
     public static final Context OUTSIDE = new Context(null, false, Map.of());
@@ -33,7 +36,8 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
             return context;
         }
 
-        // Record the hand-over in the history. The entry's origins are this thread and its parents.
+        // Add the hand-over to the request's history. The new entry's origins field lists this thread and its parents,
+        // which together become the task's parents.
         return new Context(context.request, context.joined && takesPart, context.request.effects.begin().origins);
     }
 

@@ -106,8 +106,8 @@ public final class Effects {
     }
 
     /**
-     * Marks the thread's effects as rolled back, from the given position onward. This includes the effects of tasks
-     * that the thread has created since that position.
+     * Marks as rolled back every effect that the thread began at or after the given position. If one of those effects
+     * is a task, the task's own effects are marked too.
      */
     private synchronized void rollBack(int position, Thread thread) {
         for (Effect effect : history.subList(position, history.size())) {

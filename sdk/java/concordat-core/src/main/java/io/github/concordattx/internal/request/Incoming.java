@@ -99,17 +99,20 @@ public final class Incoming implements Joined {
                 return succeeded ? hold() : holdWithoutWrites();
             }
 
-            // If the handler threw, its work must not be prepared, even if the framework turned the exception into a
-            // successful status. If the handler wrote, checkSuccess has already failed the run. If it only read, there
-            // is normally nothing to prepare. However, a serializable run prepares even read-only branches, so in that
-            // case they must be rolled back explicitly.
+            // A framework may turn the handler's exception into a successful status. The handler's work must still not
+            // be prepared. There are three cases:
+            // - The handler wrote. checkSuccess has already failed the run.
+            // - The handler only read, and the run is not serializable. There is nothing to prepare.
+            // - The handler only read, and the run is serializable. Such a run prepares even read-only branches, so the
+            //   branches must be rolled back here.
             boolean leavesNothing = !succeeded || (handlerError != null && request.run.terms.serializable());
             return leavesNothing ? rollBack() : response(prepare(), List.of(), false);
         });
     }
 
     /**
-     * Serves the caller's final request to a hold: prepares the work of all its calls and returns the receipts (H5).
+     * Handles the caller's request to prepare a hold. Prepares the work of all the calls in the hold, and returns the
+     * receipts (H5).
      */
     ServiceReply prepareHold() {
         ServiceReply answer = conclude(200, () -> {
@@ -231,13 +234,13 @@ public final class Incoming implements Joined {
     private ResponseHeader holdWithoutWrites() {
         request.heldCall.branches().forEach(HeldBranch::undoCall);
 
-        // If the failed handler called services that wrote, leave their tickets and receipts out of the response, so
-        // that those writes cannot commit. Roll back those services' holds now, before the next call can begin new
-        // ones.
+        // The handler may have called downstream services before it failed. If those services wrote anything, their
+        // work must not commit, so the response omits their tickets and receipts. Their holds are also rolled back now,
+        // before the next call can begin new holds in the same services.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
-            // Once those holds are rolled back, their reads cannot be checked for conflicts, so the response must not
-            // confirm that the call was serializable.
+            // In a serializable run, the response normally confirms that all reads will be checked for conflicts. Reads
+            // in a rolled-back hold cannot be checked, so withhold that confirmation.
             request.confirmation.withhold();
             request.sender.dropHoldsAndLearnReads();
             request.run.throwFailure();

@@ -132,9 +132,11 @@ public final class Request {
     }
 
     /**
-     * Returns whether the response may confirm that all of the request's reads will be checked for serializability; see
-     * {@link Confirmation}. Reads that were rolled back cannot be checked, so a request that rolls back qualifies only
-     * if it used no database and made no call.
+     * Returns whether the response may carry the {@code serializable} flag. The flag promises the caller that all of
+     * the request's reads will be checked for conflicts; see {@link Confirmation}.
+     *
+     * <p>The check happens when a branch is prepared, so a rolled-back branch is never checked. A request that rolls
+     * back can therefore set the flag only if it used no database and made no calls.
      *
      * @param keepsWork true if the request's branches are prepared or held, and false if they are rolled back
      */
@@ -146,8 +148,9 @@ public final class Request {
     }
 
     /**
-     * Returns how long a new branch may wait for a connection, in milliseconds. A run that holds no resources yet
-     * cannot be part of a deadlock, so it may wait longer.
+     * Returns how long a new branch may wait for a connection, in milliseconds. The wait is normally limited to
+     * {@link RunState#connectionTimeout}, in case the run is deadlocked. A run that holds no resources yet cannot be
+     * part of a deadlock, so its limit is {@link Terms#MAX_TIMEOUT} instead.
      */
     private long poolWait() {
         synchronized (run) {
@@ -344,9 +347,12 @@ public final class Request {
     }
 
     /**
-     * Takes over the callbacks of an earlier call in the hold. They can all be registered with the trigger COMPLETION,
-     * because each callback checks the outcome itself, and {@link Effects#takeCallbacks} has already accounted for any
-     * local rollbacks in that call.
+     * Takes over the callbacks that an earlier call in the hold registered.
+     *
+     * <p>Each callback was registered with a {@link Effects.Trigger}, which determines what happens to the callback if
+     * its local transaction rolls back. {@link Effects#takeCallbacks} has already applied the earlier call's local
+     * rollbacks, so the original triggers are no longer needed. All the callbacks can therefore be registered with
+     * COMPLETION. Each one checks the run's outcome itself.
      */
     private void inheritCallbacks(List<Consumer<Outcome>> callbacks) {
         callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));

@@ -10,9 +10,17 @@ import java.util.Optional;
  * thread-safe.
  *
  * <p>The calls appear in the rollback reports that the console displays. They also help to explain a
- * <em>second-call</em> failure, in which a run used one database in two separate database transactions. The remedy
- * depends on whether the application called one service twice, two services share the database, or a proxy repeated a
- * call. Only the sender sees enough calls to tell these cases apart. See rules L3 and L14 in docs/design/libraries.
+ * <em>second-call</em> failure, in which a run used one database in two separate database transactions. This failure
+ * has three possible causes, each with its own remedy:
+ *
+ * <ul>
+ *   <li>The application called the same service twice.
+ *   <li>Two services share the database.
+ *   <li>A proxy repeated a call.
+ * </ul>
+ *
+ * <p>A service sees only the calls that it receives, so it is up to the sender to tell these cases apart. See rules L3
+ * and L14 in docs/design/libraries.
  */
 public final class CallLog {
     private static final String ONLY_HOLD = "Set the hold option on the caller's transaction (in Java, hold(true) or"

@@ -120,9 +120,11 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         }
 
         if (kind == Kind.SECOND_CALL) {
-            // The header value is "failed second-call PARTICIPANT". The error message must explain how to avoid using
-            // that database twice. Prefer the service's advice if the run uses holds, or if the service made calls of
-            // its own or used several pools, because only the service can then see the cause.
+            // The header value is "failed second-call PARTICIPANT". The error message should explain how to avoid using
+            // that database twice. Generic advice is usually enough. In the following cases, however, only the service
+            // can see the cause, so its advice is preferred:
+            // - The run uses holds.
+            // - The service made calls of its own, or used several pools.
             boolean serviceKnowsMore = holding == Holding.ON || !header.leaf();
             String advice =
                     serviceKnowsMore && !header.reason().isEmpty() ? header.reason() : holding.adviceForSecondCall();
@@ -157,8 +159,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     /**
-     * Returns the response header that reports this failure. {@code reads} lists the databases in which a later write
-     * by the run could cause a lost update; see {@link Receipts#protectedReads}.
+     * Returns the response header that reports this failure.
+     *
+     * @param reads the databases that the request read at an isolation level that prevents lost updates; see
+     *     {@link Receipts#protectedReads}
      */
     public ResponseHeader header(List<String> reads) {
         ResponseHeader header = kind == Kind.SECOND_CALL

@@ -16,10 +16,12 @@ import java.util.stream.Collectors;
  * Ticket}s instead.
  *
  * @param value the part before the parameters, such as "none" or "failed conflict"
- * @param reads the participants that the request read at an isolation level that prevents lost updates. That protection
- *     ended with the branch, so the run must not write to them from another branch; see {@link Receipts#protectedReads}
+ * @param reads the databases that the run must not write to from another branch. The request read from them at an
+ *     isolation level that prevents lost updates, but that protection ended when the request's branch ended; see {@link
+ *     Receipts#protectedReads}
  * @param participant the participant in which a failure occurred, or ""
- * @param readOnly true if the call wrote nothing in the holds identified by {@code tickets}
+ * @param tickets the tickets that identify the holds used by this call
+ * @param readOnly true if this call made no writes in those holds
  * @param unavailable whether the request, or any call that it made, found a database or service unavailable
  * @param serializable in a serializable run, whether all of the request's reads will be checked for conflicts
  * @param reason a human-readable explanation of a failure or refusal, or ""

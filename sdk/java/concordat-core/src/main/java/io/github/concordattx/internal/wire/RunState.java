@@ -192,9 +192,12 @@ public final class RunState {
     }
 
     /**
-     * Returns whether the caller should receive the run's failure instead of the function's exception. The application
-     * may have wrapped a conflict in its own exception, and the conflict must still trigger a retry. If the failure
-     * only records that a nested function threw, the function's exception is more useful.
+     * Decides which error the caller receives when the transaction function throws. Returns true for the run's recorded
+     * failure, and false for the function's own exception.
+     *
+     * <p>The recorded failure normally wins. For example, a conflict must trigger a retry even if the application has
+     * wrapped it in another exception. However, the failure may say nothing more than that a nested function threw. In
+     * that case, the function's own exception is more useful.
      */
     public synchronized boolean failureOverrides(Throwable thrown) {
         return failure != null && !failedInNestedFunction && thrown instanceof Exception;

@@ -11,7 +11,8 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
 /**
- * Signs and verifies the transaction header. The resulting {@link SignedHeader} does the same for the response.
+ * Signs and verifies a request's transaction header. Both operations return a {@link SignedHeader}, which is then used
+ * to sign or verify the response.
  *
  * <p>A service that joins a transaction keeps locks on its caller's behalf, so it must authenticate the caller. The
  * signature is an HMAC-SHA256 with a key that both share. The header also expires, which limits replay.

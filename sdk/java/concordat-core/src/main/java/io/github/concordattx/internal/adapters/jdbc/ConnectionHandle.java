@@ -74,8 +74,8 @@ public final class ConnectionHandle implements InvocationHandler {
     }
 
     /**
-     * Joins the branch or acquires a pooled connection immediately, so that getConnection throws any error, as it would
-     * with an unwrapped pool.
+     * Joins the branch or acquires a pooled connection without waiting for the first statement. Connection errors are
+     * therefore thrown from {@code getConnection}, just as they are with an unwrapped pool.
      */
     private Connection connect() throws SQLException {
         try {
@@ -101,10 +101,14 @@ public final class ConnectionHandle implements InvocationHandler {
     Session route() throws SQLException {
         Request request = Context.currentRequest();
         if (session != null && !owner.equals(request)) {
-            // A thread that has no request may be using a connection that still belongs to one. Switching to a pooled
-            // connection would silently commit that thread's statements outside the transaction, so switch only for
-            // outside work, or once the run has ended and control has returned to the application. Otherwise, keep the
-            // session, which rejects statements once its request has ended.
+            // The application may have passed this connection to a thread that has no current request. If we switched
+            // to a pooled connection, that thread's statements would silently commit outside the transaction. On such a
+            // thread, switching is safe in only two cases:
+            //
+            //   - The statements are marked as outside work.
+            //   - The run has ended, and control has returned to the application.
+            //
+            // Otherwise, keep the session. It will reject statements once its request has ended.
             if (request == null && !Context.isOutside() && !owner.hasReturnedToCaller()) {
                 return session; // The connection was passed to another thread, or outlived its request.
             }

@@ -29,8 +29,8 @@ import java.util.UUID;
  */
 final class FirstStatement {
     /**
-     * The most parameters that an eligible statement may have. This leaves room for the prefix's parameters within the
-     * limit of every driver version.
+     * The maximum number of parameters in an eligible statement. Even with the prefix's parameters added, the total
+     * stays within the limit of every driver version.
      */
     private static final int MAX_PARAMETERS = 32_000;
 
@@ -102,9 +102,10 @@ final class FirstStatement {
     }
 
     /**
-     * Returns the action that implements a no-argument execute method, such as {@code executeUpdate()}. For an eligible
-     * statement, this is a {@link BeginCarrier}, which lets the branch add its prefix. Otherwise it is {@code alone},
-     * which executes the original statement.
+     * Returns the action that implements a no-argument execute method, such as {@code executeUpdate()}. If the
+     * statement is eligible for the optimization, the action is a {@link BeginCarrier}, which lets the branch add its
+     * prefix. Otherwise, this method returns the {@code alone} argument, which executes the original statement
+     * unchanged.
      */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
@@ -133,9 +134,9 @@ final class FirstStatement {
     }
 
     /**
-     * Checks that the statement returns only an update count. A result set would belong to the substitute, but could
-     * also affect the original: with closeOnCompletion, for example, closing the result set would have to close both
-     * statements.
+     * Checks that the statement returns only an update count. Statements that return rows are not eligible, because the
+     * result set would be tied to the substitute rather than to the application's statement. With
+     * {@code closeOnCompletion}, for example, closing the result set would then have to close both statements.
      */
     private boolean returnsOnlyCount(String method, SqlText text) {
         boolean mayReturnRows = sql.toLowerCase(Locale.ROOT).contains("returning");

@@ -64,10 +64,11 @@ final class IdGenerators {
         }
 
         /**
-         * Looks for the type in the class loaders of the library, the request and the current thread. A container may
-         * share this library among applications that bundle their own frameworks. In that case, only the application's
-         * loader can find the type. That is normally the thread's context class loader, but not in the JDK's common
-         * pool, so the request's loader is checked too.
+         * Looks for the type in the class loaders of the library, the request and the current thread.
+         *
+         * <p>A container may share this library among applications that bundle their own frameworks. In that case, only
+         * the application's loader can find the type. Most threads have the application's loader as their context class
+         * loader. Threads in the JDK's common pool do not, so the request's loader is checked too.
          */
         boolean isPresent(ClassLoader ofRequest) {
             return found.computeIfAbsent(IdGenerators.class.getClassLoader(), this::isIn)

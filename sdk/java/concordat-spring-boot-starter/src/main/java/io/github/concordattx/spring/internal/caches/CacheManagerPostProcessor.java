@@ -52,7 +52,8 @@ public final class CacheManagerPostProcessor implements BeanPostProcessor {
     private Cache wrap(Cache cache) {
         Cache inRun = new TransactionalCache(cache, pending);
         return proxy(cache, (self, method, args) -> {
-            // Even outside a run, first evict the entries that runs have changed and may have committed by now.
+            // A run that evicted entries may have just committed, and the old values may have been cached again in the
+            // meantime. Repeat those evictions first, even if this thread is not in a run.
             pending.repeat(cache);
 
             // Inside a run, methods of the Cache interface go to the transactional view. All others go to the cache.

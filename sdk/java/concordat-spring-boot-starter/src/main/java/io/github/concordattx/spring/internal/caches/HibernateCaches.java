@@ -26,13 +26,15 @@ import org.springframework.util.ClassUtils;
  * them when the local transaction commits, while the run can still roll back. This class is public only so that
  * {@link ServiceLoader} can load it.
  *
- * <p>As in {@link TransactionalCache}, an update becomes an eviction, which is repeated once the outcome is known.
- * Unlike Spring's caches, Hibernate's are never read or populated inside a run. Using a cache is safe only until the
- * run writes, and querying the database at every entity lookup to find out whether the run has written would cost more
- * than the cache saves.
+ * <p>When a run updates a cached entry, the entry is evicted instead, and is evicted again once the outcome is known.
+ * {@link TransactionalCache} does the same for Spring's caches.
  *
- * <p>The proxies wrap the interfaces between Hibernate and its cache provider. They match methods by name, so that one
- * jar supports Hibernate 6 and 7.
+ * <p>Unlike Spring's caches, Hibernate's are never read or populated inside a run. It would be safe to use them before
+ * the run's first write. However, every entity lookup would then have to ask the database whether the run has written,
+ * and that would cost more than the cache saves.
+ *
+ * <p>This class places proxies between Hibernate and its cache provider. They match methods by name, so that one jar
+ * supports Hibernate 6 and 7.
  */
 public final class HibernateCaches implements ServiceContributor {
     @Override
@@ -115,9 +117,13 @@ public final class HibernateCaches implements ServiceContributor {
     }
 
     /**
-     * Caches a loaded row unless it may be stale. A transaction whose snapshot predates a run's commit still reads the
-     * old row after the eviction. Hibernate normally rejects such a row by comparing the transaction's start time with
-     * the time when the cache entry was unlocked. Runs take no cache locks, so this method makes an equivalent check.
+     * Caches a loaded row unless it may be stale.
+     *
+     * <p>Suppose that a reader takes its database snapshot, and a run then commits a change to a row and evicts it. The
+     * reader still sees the old row, and could put it back in the cache.
+     *
+     * <p>Hibernate normally prevents this with cache locks: it refuses to cache the row if the reader's transaction
+     * began before the writer unlocked the entry. Runs take no cache locks, so this method makes an equivalent check.
      */
     private static Object putIfCurrent(
             CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)

@@ -21,7 +21,7 @@ final class TransactionalCache implements Cache {
     private final Cache target;
     /** Repeats each eviction until the outcome is known, because other requests may cache the old row again. */
     private final PendingEvictions pending;
-    /** The key of this thread's last cache miss. A put for that key caches a loaded value, and is not an update. */
+    /** The key of this thread's last cache miss. Used to tell a put that follows a miss from a real update. */
     private static final ThreadLocal<Object> MISSED = new ThreadLocal<>();
 
     TransactionalCache(Cache target, PendingEvictions pending) {
@@ -71,8 +71,8 @@ final class TransactionalCache implements Cache {
     }
 
     /**
-     * Calls the loader directly on a miss. If the loader were passed to the underlying cache, its result would be
-     * cached even if it had written to a database.
+     * Returns the cached value, or calls the loader on a miss. If the loader writes to a database, its result must not
+     * be cached. The underlying cache would always store the result, so this method calls the loader itself.
      */
     @Override
     @SuppressWarnings("unchecked")

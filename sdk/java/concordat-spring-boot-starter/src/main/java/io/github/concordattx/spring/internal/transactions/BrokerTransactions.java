@@ -80,8 +80,8 @@ final class BrokerTransactions implements TransactionSynchronization {
     }
 
     /**
-     * Fails the run if a broker transaction has started. Call this just before the local commit, when a broker's own
-     * transaction manager still has its session bound.
+     * Fails the run if a broker transaction has started. Call this just before the local commit. If the application
+     * uses the broker's own transaction manager, the broker session is still bound to the thread at that point.
      */
     void refuseIfAny() {
         if (hadNewSession || hasNewSession()) {

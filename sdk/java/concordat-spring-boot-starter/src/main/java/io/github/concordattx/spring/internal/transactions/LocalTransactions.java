@@ -24,9 +24,9 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  * <p>Second, a local rollback cannot undo a call to another service. The listener reports each rollback to the run,
  * which then refuses to commit if the rolled-back transaction called a service that wrote data.
  *
- * <p>Third, the propagation modes REQUIRES_NEW and NOT_SUPPORTED suspend the outer transaction so that their writes
- * survive its rollback, which a savepoint cannot provide. {@link Suspension} intercepts annotated methods with these
- * modes. This listener detects the remaining uses, such as a {@code TransactionTemplate}.
+ * <p>Third, code that uses REQUIRES_NEW or NOT_SUPPORTED propagation expects its writes to survive even if the outer
+ * transaction rolls back. That is impossible with a savepoint. {@link Suspension} intercepts methods that are annotated
+ * with these modes. This listener detects the remaining uses, such as a {@code TransactionTemplate}.
  */
 public final class LocalTransactions implements TransactionExecutionListener {
     /**
@@ -51,7 +51,10 @@ public final class LocalTransactions implements TransactionExecutionListener {
      */
     private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
-    /** The {@code concordat.suspension} property. JOIN lets REQUIRES_NEW and NOT_SUPPORTED work commit with the run. */
+    /**
+     * The {@code concordat.suspension} property. If it is JOIN, writes made under REQUIRES_NEW or NOT_SUPPORTED commit
+     * with the run.
+     */
     private final SuspensionMode suspension;
     /** The class names of synchronizations that only clean up, and may therefore run at the local commit. */
     private final List<String> cleanupClasses;
@@ -93,8 +96,10 @@ public final class LocalTransactions implements TransactionExecutionListener {
 
     /**
      * Rejects a REQUIRES_NEW transaction that may write, unless the application has chosen to let it join the run.
-     * Listeners are not told the propagation mode, so it must be inferred: if a manager begins a transaction while
-     * another of its transactions is open, and the new one is not NESTED, the manager must have suspended the first.
+     *
+     * <p>Spring does not tell listeners the propagation mode, so it must be inferred. If this transaction manager
+     * already has an open transaction, the new one is either NESTED or REQUIRES_NEW. {@code isNested()} tells them
+     * apart.
      */
     @Override
     public void beforeBegin(TransactionExecution transaction) {

@@ -15,8 +15,8 @@ import org.springframework.transaction.interceptor.TransactionAttributeSource;
 
 /**
  * Applies {@code concordat.suspension} to REQUIRES_NEW and NOT_SUPPORTED methods. These propagation modes make writes
- * survive the outer transaction's rollback. That is right for an audit record, but wrong for part of the business
- * transaction. Only the application knows which case applies, so it must choose explicitly.
+ * survive the outer transaction's rollback. An audit record should survive, but a write that belongs to the business
+ * transaction should not. Only the application knows which case applies, so it must choose explicitly.
  *
  * <p>With REFUSE, which is the default, calling such a method fails the run. With JOIN, the method's work commits or
  * rolls back with the run. With COMMIT_ALONE, the method runs as outside work. Read-only methods always join.
