@@ -21,16 +21,17 @@ const (
 	ReasonIDReused ErrorReason = "ID_REUSED"
 	// ReasonNotFound: the id or name is unknown. A delayed Submit may still start the transaction (P10).
 	ReasonNotFound ErrorReason = "NOT_FOUND"
-	// ReasonExpired: the id is unknown, but the cluster has expired or lost records that are newer than the request, so
-	// the transaction may already have run (P10).
+	// ReasonExpired: the cluster has no record of the id, but the transaction may already have run. Some records from
+	// after the request's since position have expired or been lost (P10).
 	ReasonExpired ErrorReason = "EXPIRED"
-	// ReasonRunRefused: the run was released, an agent gave up waiting for it, or one of its databases has restarted or
-	// failed over since the prepare. Its branches are rolled back, and the id is still free (A3).
+	// ReasonRunRefused: the run was abandoned by its caller, timed out at an agent, or was prepared in a database that
+	// has since restarted or failed over. Its branches are rolled back, and the id is still free (A3).
 	ReasonRunRefused ErrorReason = "RUN_REFUSED"
-	// ReasonMayHaveCommitted: the id may have committed in a history that the cluster has lost. A retry does not
-	// help, and a new id may run the work twice. See DetailPreparedAt (P10).
+	// ReasonMayHaveCommitted: the cluster has lost part of its log, which may have recorded this transaction's commit.
+	// Retrying does not help, and using a new id may run the work twice. DetailPreparedAt lists the participants known
+	// to still have a prepared branch (P10).
 	ReasonMayHaveCommitted ErrorReason = "MAY_HAVE_COMMITTED"
-	// ReasonNotLeader: retry at the leader; LeaderAddress is set if the leader is known.
+	// ReasonNotLeader: this node is not the leader. LeaderAddress gives the leader's address, if it is known.
 	ReasonNotLeader ErrorReason = "NOT_LEADER"
 	// ReasonNoLeader: the node does not know the leader, or cannot reach it.
 	ReasonNoLeader ErrorReason = "NO_LEADER"
@@ -38,13 +39,15 @@ const (
 	ReasonNotReady ErrorReason = "NOT_READY"
 	// ReasonOutcomeUnknown: the transaction may or may not have begun; retry with the same id (P10).
 	ReasonOutcomeUnknown ErrorReason = "OUTCOME_UNKNOWN"
-	// ReasonParticipantUnavailable: a participant has too many undelivered branches, or none of its endpoints answers.
+	// ReasonParticipantUnavailable: a participant is not responding at any of its addresses, or too many of its
+	// branches are still waiting to receive their decision.
 	ReasonParticipantUnavailable ErrorReason = "PARTICIPANT_UNAVAILABLE"
 	// ReasonParticipantUnknown: the registry has no participant of that name.
 	ReasonParticipantUnknown ErrorReason = "PARTICIPANT_UNKNOWN"
 	// ReasonParticipantDraining: the participant is being removed and accepts no new branches.
 	ReasonParticipantDraining ErrorReason = "PARTICIPANT_DRAINING"
-	// ReasonOverloaded: a queue is full, or the caller has reached its share of a limit; RetryAfter is a hint.
+	// ReasonOverloaded: a queue is full, or the caller has used up its share of a limit. RetryAfter suggests how long
+	// to wait.
 	ReasonOverloaded ErrorReason = "OVERLOADED"
 	// ReasonDiskReserve: the disk is nearly full; new work is rejected until space is freed.
 	ReasonDiskReserve ErrorReason = "DISK_RESERVE"
@@ -52,7 +55,8 @@ const (
 	ReasonStaleTerm ErrorReason = "STALE_TERM"
 	// ReasonWrongCluster: the message is from another cluster (P14).
 	ReasonWrongCluster ErrorReason = "WRONG_CLUSTER"
-	// ReasonWrongGeneration: the message is from another generation of the cluster, such as before a restore (P14).
+	// ReasonWrongGeneration: the request belongs to another generation of the cluster. For example, it may date from
+	// before a restore (P14).
 	ReasonWrongGeneration ErrorReason = "WRONG_GENERATION"
 	// ReasonWrongParticipant: the message is meant for another participant (P14).
 	ReasonWrongParticipant ErrorReason = "WRONG_PARTICIPANT"
@@ -62,15 +66,16 @@ const (
 	ReasonBelowFloor ErrorReason = "BELOW_FLOOR"
 	// ReasonOtherHeld: another attempt of the id is held and must be settled first (P6).
 	ReasonOtherHeld ErrorReason = "OTHER_HELD"
-	// ReasonLocked: a read timed out waiting for the prepared transaction Txn (P13).
+	// ReasonLocked: a read timed out waiting for a prepared transaction, whose id is in Txn (P13).
 	ReasonLocked ErrorReason = "LOCKED"
 	// ReasonShuttingDown: the process is shutting down and did not execute the call.
 	ReasonShuttingDown ErrorReason = "SHUTTING_DOWN"
-	// ReasonDeadline: the deadline expired before the response; the work continues.
+	// ReasonDeadline: the deadline expired before the response arrived. This does not stop the work.
 	ReasonDeadline ErrorReason = "DEADLINE"
-	// ReasonCancelled: the caller cancelled the call before the response; the work continues.
+	// ReasonCancelled: the caller cancelled the call before the response arrived. This does not stop the work.
 	ReasonCancelled ErrorReason = "CANCELLED"
-	// ReasonNotDecided: an undecided transaction cannot be resolved.
+	// ReasonNotDecided: the transaction cannot be resolved by hand, because the cluster has not decided its outcome
+	// yet.
 	ReasonNotDecided ErrorReason = "NOT_DECIDED"
 	// ReasonConflictingState: the current state does not allow the request.
 	ReasonConflictingState ErrorReason = "CONFLICTING_STATE"
@@ -84,7 +89,7 @@ const (
 	ReasonPermissionDenied ErrorReason = "PERMISSION_DENIED"
 	// ReasonUnimplemented: the server does not implement this method.
 	ReasonUnimplemented ErrorReason = "UNIMPLEMENTED"
-	// ReasonInternal: a bug; see the log of the process that returned it.
+	// ReasonInternal: the call failed because of a bug. See the log of the process that returned the error.
 	ReasonInternal ErrorReason = "INTERNAL"
 )
 

@@ -59,9 +59,9 @@ func CheckPoint(ctx context.Context, admin Admin, participant, stamp, nodeID str
 	case row.ReadOnly:
 		return nil, errors.New("the server is read-only: wait until its recovery has reached the target, then promote it, as with SELECT pg_catalog.pg_wal_replay_resume()")
 	case r.applied && row.Instance != "":
-		return nil, errors.New("the database has returned to this point before, and a cluster has used it since: to return again, recover it again")
+		return nil, errors.New("the database was recovered to this point earlier, and a cluster has used it since: to revert a second time, recover the database again")
 	case r.applied && !strings.HasPrefix(row.Incarnation, prefix):
-		return nil, errors.New("the database has returned to this point for another node, and only one node may be the first: " +
+		return nil, errors.New("this recovery was already claimed for another node, and only one node can start the recovered cluster: " +
 			"repeat this command on that node, and start this one with an empty data directory. If that node is lost, recover the database again")
 	case !r.applied && row.Stamp != stamp:
 		return nil, errors.New("the database is not at this point: its recovery has stopped too early or too late. Recover it again, and check that the archived log reaches the target")

@@ -24,6 +24,7 @@ var (
 	// These match the code just before a string.
 	beforeError    = regexp.MustCompile(`(?i)(\b(\w*(error|errorf|exception|rollbackonly|refuse|forbid\w*)|errors\.new|panic|fail\w*|printf|warn|warning|emitwarning)\(([\w." -]+,)?|message\w* ?[:=]+|raise)\s*$`)
 	beforeDebugLog = regexp.MustCompile(`(Level\.(DEBUG|TRACE),|\.debug\()\s*$`)
+	beforePattern  = regexp.MustCompile(`(Pattern\.compile|\bre\.search)\(\s*$`)
 
 	englishWord = regexp.MustCompile(`^\(?[A-Za-z][a-z']*[,;:.)]*$`)
 	// sqlText matches a statement, a pattern for statements, and the list of the functions that a plain read may call.
@@ -40,14 +41,16 @@ var (
 
 // isMessage reports whether a user may get this literal of s as an error or a warning, or as the cause within one.
 func isMessage(s *source, l *literal) bool {
-	before := s.text[max(0, l.offset-100):l.offset]
-	if beforeDebugLog.MatchString(before) {
+	before := codeBefore(s, l)
+	if beforeDebugLog.MatchString(before) || beforePattern.MatchString(before) {
 		return false
 	}
 
 	english := len(slices.DeleteFunc(words(l.text), func(word string) bool { return !englishWord.MatchString(word) }))
 	return english >= 4 && !sqlText.MatchString(l.text) || english >= 2 && beforeError.MatchString(before)
 }
+
+func codeBefore(s *source, l *literal) string { return s.text[max(0, l.offset-100):l.offset] }
 
 // words splits a message or a quote, without its preamble.
 func words(text string) []string {
@@ -133,6 +136,10 @@ func completeQuotes(page string, files []*source) string {
 	for _, s := range files {
 		literals, _ := syntaxes[path.Ext(s.path)].literals(s.text) // compareWithPage reports the error
 		for _, l := range literals {
+			if beforePattern.MatchString(codeBefore(s, l)) {
+				continue
+			}
+
 			full := "    " + strings.Join(strings.Fields(leadingPunctuation.ReplaceAllString(l.text, "")), " ")
 			closest := slices.Index(lines, full)
 			if closest < 0 {

@@ -29,11 +29,11 @@ const (
 var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonBelowFloor:             leaderOnly,
 	rpc.ReasonCancelled:              retrySameID,
-	rpc.ReasonConflictingState:       "Follow the message. The same request fails again until the state changes.",
+	rpc.ReasonConflictingState:       "Follow the advice in the error message. The same request will keep failing until the state changes.",
 	rpc.ReasonConnectionLost:         retryAtNode,
 	rpc.ReasonDeadline:               retrySameID,
 	rpc.ReasonDiskReserve:            "[Free disk space](../operate/runbook.md#disk_reserve), then repeat the request.",
-	rpc.ReasonExpired:                "If the id was sent before, check the participants' data before you run the work again. For a watch, list the transactions and start a new one.",
+	rpc.ReasonExpired:                "If the id was sent before, check the participants' data before you run the work again. If you were watching transactions, list them and then start a new watch.",
 	rpc.ReasonIDReused:               "Use a new id for new work. To repeat a request, send [the same content](../guides/http.md#retrying-a-request).",
 	rpc.ReasonInternal:               "Look up the transaction by its id before you run the work again, and [report the bug](../CONTRIBUTING.md).",
 	rpc.ReasonInvalidArgument:        "Correct the request; see the [limits](limits.md).",
@@ -41,17 +41,17 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonMayHaveCommitted:       "Ask an operator to run `concordat tx explain ID`; see [the effects on clients](../operate/backup.md#effects-on-clients).",
 	rpc.ReasonNoLeader:               retryAtNode + " If the error persists, see the [runbook](../operate/runbook.md#no_leader).",
 	rpc.ReasonNotDecided:             "Wait for the decision, or run `concordat tx abort ID`.",
-	rpc.ReasonNotFound:               "Check the id. To be sure that it never begins, [abort it](../guides/http.md#submit-get-list-abort).",
+	rpc.ReasonNotFound:               "Check the id. To make sure that the transaction never begins, [abort it](../guides/http.md#submit-get-list-abort).",
 	rpc.ReasonNotLeader:              retryAtNode,
 	rpc.ReasonNotReady:               retrySameID,
 	rpc.ReasonOtherHeld:              leaderOnly,
 	rpc.ReasonOutcomeUnknown:         "Repeat the request, or look up the transaction. If you sent no id, use the one in `txn`.",
 	rpc.ReasonOverloaded:             "Wait, then repeat the request. If the error persists, see the [runbook](../operate/runbook.md#rejecting).",
 	rpc.ReasonParticipantDraining:    "Stop sending work to this participant.",
-	rpc.ReasonParticipantUnavailable: "See `concordat participants list` and `concordat alerts list`. Repeat the request once the cause is gone.",
+	rpc.ReasonParticipantUnavailable: "See `concordat participants list` and `concordat alerts list`. Repeat the request once the problem is fixed.",
 	rpc.ReasonParticipantUnknown:     "Check the name. Start the participant, or register it with `concordat participants add`.",
 	rpc.ReasonPermissionDenied:       "Ask an operator for the [role or grant](../operate/security.md#roles).",
-	rpc.ReasonRunRefused:             "Do the work again in a new run. The libraries do this.",
+	rpc.ReasonRunRefused:             "Do the work again in a new run. The libraries do this for you.",
 	rpc.ReasonShuttingDown:           retryAtNode,
 	rpc.ReasonStaleTerm:              leaderOnly,
 	rpc.ReasonUnauthenticated:        "Send valid [credentials](../operate/security.md#rejected-certificates); the message says what is wrong.",
@@ -59,7 +59,7 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonUnreachable:            retryAtNode + " If the error persists, check the addresses.",
 	rpc.ReasonWrongCluster:           "Correct the addresses of the nodes or of the participant.",
 	rpc.ReasonWrongGeneration:        "The cluster was restored or has lost history. If an earlier request received no response, the outcome is unknown; see [the effects on clients](../operate/backup.md#effects-on-clients).",
-	rpc.ReasonWrongIncarnation:       "Start the participant with its own data, or [accept the restored data](../operate/backup.md#restoring-a-store-or-an-http-agent).",
+	rpc.ReasonWrongIncarnation:       "Start the participant with its original data, or [accept the restored data](../operate/backup.md#restoring-a-store-or-an-http-agent).",
 	rpc.ReasonWrongParticipant:       "[Register the current addresses](../operate/runbook.md#stale_endpoint) of the participant.",
 }
 
@@ -77,9 +77,11 @@ An aborted transaction is not an API error. It is a successful response that car
 HTTP errors have two more fields:
 
 - ` + "`details.action`" + ` tells the caller what to do next. The tables below are grouped by the action that follows a failed *Submit*, the request that commits a transaction.
-- ` + "`details.rejected`" + ` is true if this request certainly had no effect. It says nothing about an earlier request whose response was lost, which may still have committed.
+- ` + "`details.rejected`" + ` is true if this request certainly had no effect. However, if you sent an earlier request and received no response, that request may still have committed the transaction.
 
-A proxy can deliver a request twice, and one copy may succeed although the other failed. For example, the first copy may fail during an election, and the second reach the new leader. A node therefore does not report a request as rejected while there is no leader. The same applies when an interactive transaction meets a temporary condition such as overload, which the tables show as "unless interactive".
+A proxy can deliver a request twice, and one copy may succeed even though the other failed. For example, the first copy may fail during an election, and the second may reach the new leader. A node therefore does not report a request as rejected while there is no leader.
+
+Similarly, if an interactive transaction's Submit fails because of a temporary condition such as overload, a second copy could still commit the prepared branches. The node does not report that Submit as rejected either. These reasons are marked "unless interactive" in the *rejected* column.
 
 The tables give the usual HTTP status of each reason. A few errors use a more specific status.
 `
@@ -88,10 +90,15 @@ var errorSections = []struct {
 	action action
 	text   string
 }{
-	{resend, "Wait briefly, and send the same request again. Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request); without one, an unknown outcome has the action `FAIL`."},
-	{retry, "Resending this request will never succeed. You can run the transaction again from the start, with a new [`since`](../guides/http.md#id-retention), if you know that it did not commit: either every Submit was rejected, or a *Release* (the request that abandons a run) returned `ABORT`. Otherwise, its outcome is unknown.\n" +
-		"After any call other than Submit, the action is `FAIL`."},
-	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [looks up the outcome of the transaction that already has that id](../design/libraries/caller.md#l10-idempotency-keys)."},
+	{resend, "Wait briefly, and send the same request again. A Submit is [safe to repeat](../guides/http.md#retrying-a-request) only if it includes a transaction id. If you sent no id and the request may have taken effect, the action is `FAIL` instead, because resending could commit the work twice."},
+	{retry, "Resending this request will never succeed. You can run the transaction again from the start, but only if you know that it did not commit. Either of the following proves that:\n\n" +
+		"- Every Submit that you sent for it was reported as rejected.\n" +
+		"- You sent a *Release*, the request that abandons a run, and it returned `ABORT`.\n\n" +
+		"Without such proof, the outcome is unknown.\n\n" +
+		"When you run the transaction again, set the [`since`](../guides/http.md#id-retention) field to the current position of the cluster's log. The cluster uses this field to detect requests that are too old to run safely.\n\n" +
+		"`RETRY` applies only to Submit. If any other call fails for one of these reasons, the action is `FAIL`."},
+	{fail, "Report the error.\n\n" +
+		"There is one exception. If you chose the id of an interactive transaction yourself, `ID_REUSED` means that another run has taken that id, and the action is `RETRY`. Before you start a new run, [look up the outcome of the transaction that already has that id](../design/libraries/caller.md#l10-idempotency-keys)."},
 }
 
 // docs/reference/errors.md has every reason of package rpc, with its comment, its statuses and what to do.

@@ -98,11 +98,11 @@ func (u settingUse) advice() string {
 		return "it seems to be changed both for the transaction and for the session, but can have only one scope: make those changes agree, and then " +
 			declare + "=transaction or =session"
 	case u.ForTransaction:
-		return "if it is changed as by SET LOCAL, " + declare + "=transaction"
+		return "if the change acts like SET LOCAL, " + declare + "=transaction"
 	case u.ForSession:
-		return "if it is changed as by SET, " + declare + "=session"
+		return "if the change acts like SET, " + declare + "=session"
 	}
-	return declare + "=transaction if it is changed as by SET LOCAL, or =session if as by SET"
+	return declare + "=transaction if the change acts like SET LOCAL, or =session if it acts like SET"
 }
 
 // findSettings searches the source code. It adds a finding for code that computes a name. If a table is locked, it
@@ -125,7 +125,7 @@ func findSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (u
 	if i := slices.IndexFunc(uses, func(u settingUse) bool { return u.Name == "" }); i >= 0 {
 		f.Check(false, pb.Finding_ADVICE, "computed settings", "", "the code of "+uses[i].ChangedBy.String()+" seems to change a setting under a computed name, which setup cannot list. "+
 			"Unless that name is listed, the request's later transactions inherit the value, without an error",
-			"for each name that it can compute, run "+schema.SetupCommand+" with --setting NAME=transaction if it is changed as by SET LOCAL, or NAME=session if as by SET. "+
+			"for each name that it can compute, run "+schema.SetupCommand+" with --setting NAME=transaction if the change acts like SET LOCAL, or NAME=session if it acts like SET. "+
 				"This advice stays afterwards, because only you know those names")
 	}
 	return slices.DeleteFunc(uses, func(u settingUse) bool { return !canCompare(u.Name) }), err

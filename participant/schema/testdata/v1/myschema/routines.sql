@@ -330,7 +330,7 @@ check_branch: BEGIN
 
   -- A drain that has not seen the branch has not waited for it.
   IF NOT (IS_USED_LOCK(@concordat_session_lock) <=> CONNECTION_ID()) THEN
-    SIGNAL SQLSTATE 'YC004' SET MESSAGE_TEXT = 'concordat: RELEASE_ALL_LOCKS() has released the locks by which others find this branch: leave that call out';
+    SIGNAL SQLSTATE 'YC004' SET MESSAGE_TEXT = 'concordat: RELEASE_ALL_LOCKS() has released the locks that identify this branch: remove that call';
   END IF;
 
   -- After a restart or failover, the cluster admits the server by itself within seconds, so a retry can help. Libraries
@@ -340,7 +340,7 @@ check_branch: BEGIN
       SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = 'concordat: a read-only replica or a copy cannot prepare a branch: connect to the primary';
     END IF;
     SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1020,
-      MESSAGE_TEXT = 'concordat: this server is not admitted since its restart or failover: retry; if this persists, see concordat alerts';
+      MESSAGE_TEXT = 'concordat: this server is not admitted yet after a restart or failover: retry; if this persists, see concordat alerts';
   END IF;
 END//
 

@@ -91,7 +91,7 @@ DECLARE
 	oldest_library CONSTANT integer := 1;
 BEGIN
 	IF version > schema_version THEN
-		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database with ''concordat database setup'' of a newer release',
+		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database by running ''concordat database setup'' from a newer release',
 			version, schema_version USING ERRCODE = 'YC002';
 	ELSIF version IS NULL OR version < oldest_library THEN
 		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library', version USING ERRCODE = 'YC002';
@@ -273,7 +273,7 @@ $$;
 CREATE OR REPLACE PROCEDURE concordat.refuse_undeclared_change(setting text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not report how long the change lasts. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
+	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not report how long the change lasts. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if the change acts like SET LOCAL, or with --setting %=session if it acts like SET',
 		setting, setting, setting USING ERRCODE = 'YC005';
 END
 $$;
@@ -845,7 +845,7 @@ BEGIN
 		ELSIF declared = 'transaction' THEN
 			saved := saved || jsonb_build_object(changed, old_value);
 		ELSIF situation = 'overlapping' THEN
-			RAISE 'concordat: local transactions overlap, and a function of one has changed % for the session, which they share. Run them one after the other, or use one',
+			RAISE 'concordat: local transactions overlap, and a function in one of them has changed % for the session that they share. Run them one after the other, or combine them',
 				changed USING ERRCODE = 'YC005';
 		ELSE
 			PERFORM set_config('concordat.initial_settings', (jsonb_build_object(changed, old_value) || concordat.stored_settings('concordat.initial_settings'))::text, true);
