@@ -69,7 +69,7 @@ func Outside(ctx context.Context) context.Context { return request.Outside(ctx) 
 // callbacks are skipped. Put work that must not be lost in a database-backed job queue; see docs/guides/job-queues.md.
 //
 // In a caller, callbacks run before [Client.Transaction] returns. In a service, they run on a separate goroutine after
-// the response. For its callbacks to run, a handler must use a wrapped pool, because the service learns the outcome
+// the response. A handler that registers a callback must use a wrapped pool, because the service learns the outcome
 // from its database.
 //
 // Outside a run, AfterCommit calls f immediately, because a context does not identify the enclosing database

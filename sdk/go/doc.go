@@ -125,8 +125,8 @@
 // Your code can still call BeginTx, Commit and Rollback. Inside a run, such a local transaction becomes a savepoint,
 // because its work must stay open until the global commit. Rollback works as before. So does SET LOCAL, because the
 // library recognizes it in the SQL text and reverts the setting when the local transaction ends. However, the library
-// cannot see the SQL inside your PostgreSQL functions. If a function changes a setting, declare that setting as shown
-// in docs/guides/postgres.md.
+// cannot see the SQL inside your PostgreSQL functions. If a function changes a setting, declare that setting and its
+// scope as shown in docs/guides/postgres.md.
 //
 // All local transactions in a request share one connection. While one of them has uncommitted writes, statements
 // outside that local transaction are handled as follows:

@@ -31,9 +31,13 @@ import (
 const (
 	transactionKey = "concordat-transaction"
 	receiptsKey    = "concordat-receipts"
-	methodKey      = "concordat-method" // names a hold's first RPC, so that gateways can route the End RPC
 
-	// The library's own RPC, which prepares or rolls back a hold. It takes the place of the OPTIONS request in HTTP.
+	// methodKey is a metadata key in the End RPC (see below). Its value is the name of the method that began the hold.
+	// A gateway can use it to route End to the same service.
+	methodKey = "concordat-method"
+
+	// To end a hold, the library calls /concordat.Holds/End, which tells the service to prepare or roll back the held
+	// branch. Over HTTP, the library sends an OPTIONS request for the same purpose.
 	holdsService = "concordat.Holds"
 	endMethod    = "End"
 )
@@ -45,8 +49,9 @@ var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cann
 //
 // The interceptors fail a call with:
 //
-//   - ABORTED if the handler reported success despite a conflict. The same code is used if the handler reported success
-//     after trying to open a second branch in a database that the run has already used.
+//   - ABORTED if the handler hit a conflict, such as a deadlock, but returned no error.
+//   - ABORTED if the handler hit concordat.ErrSecondCall, but returned no error. ErrSecondCall means that the run
+//     already has another branch in the same database.
 //   - INTERNAL if the handler succeeded, but its work cannot commit for another reason.
 //   - PERMISSION_DENIED if the service refuses the transaction.
 //   - INVALID_ARGUMENT if the route requires a transaction and the call carries none.

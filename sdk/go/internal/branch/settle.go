@@ -120,7 +120,7 @@ func (b *Branch) AwaitOutcome() (committed, known bool) {
 		case "committed":
 			return true, true
 		case "absent":
-			// Old markers are deleted, so a missing marker proves a rollback only until the deadline.
+			// Old markers are deleted, so a missing marker proves a rollback only if it cannot have been deleted yet.
 			return false, time.Now().Before(forgotten)
 		case "expired":
 			// According to the database's clock, the marker is old enough to have been deleted. This can happen before

@@ -9,7 +9,8 @@ import (
 // Two transactions can deadlock across two databases, with each database seeing only an ordinary lock wait. The library
 // breaks such deadlocks with lock timeouts: the run that times out first rolls back and is retried.
 
-// deadlockMemory is how long after a suspected deadlock transactions with the same name use short lock timeouts.
+// deadlockMemory is how long the library remembers that a transaction may have deadlocked. During this time,
+// transactions with the same name use short lock timeouts.
 const deadlockMemory = 10 * time.Second
 
 // suspects tracks the names of transactions that are suspected of deadlocking across databases.

@@ -27,8 +27,11 @@ type withValues struct {
 	values context.Context
 }
 
-// Value hides the cancellation of c.values. Package context finds a parent's cancellation state through Value, so
-// context.Cause would otherwise consult the wrong context.
+// Value looks up key in c.values.
+//
+// The standard library also calls Value, with a private key, to find out whether and why a context was canceled.
+// WithoutCancel blocks that one lookup. Otherwise, context.Cause(c) could return the cancellation cause of c.values,
+// which is only meant to supply values.
 func (c withValues) Value(key any) any { return context.WithoutCancel(c.values).Value(key) }
 
 // WithDefaultTimeout gives ctx a deadline if it has none.

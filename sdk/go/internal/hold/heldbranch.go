@@ -133,8 +133,8 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 	case kept < 0: // none of the later steps used this branch
 		return nil
 	case kept == 0 && n > 0 && b.HasEarlierCalls:
-		// Every call in this branch must be undone, but the branch must keep its snapshot, because the run may still
-		// rely on what those calls read. For example:
+		// Every call in this branch must be undone, but the hold continues, and at least one call has returned a
+		// result. The run may still rely on that result, so the branch must keep its snapshot. For example:
 		//
 		//  1. The caller asks service A for an order. A calls this service, which finds no such row.
 		//  2. A responds with 404. An error status undoes all of A's work, including its call to this service.

@@ -39,9 +39,9 @@ func (r *Request) ClaimGoroutine() (release func()) {
 	}
 }
 
-// CheckLostContext returns an error if ctx contains no run although this goroutine is executing one, because the work
-// would then commit on its own. It is needed for Lenient pools and for outgoing calls, both of which otherwise accept
-// any context.
+// CheckLostContext detects a statement or call that was given the wrong context, and would therefore commit outside the
+// transaction. It returns an error if this goroutine is executing a run but ctx carries no run. Lenient pools and
+// outgoing calls need this check, because they otherwise accept any context.
 //
 // Identifying the goroutine requires a stack trace, so the cheaper checks come first.
 func CheckLostContext(ctx context.Context) error {

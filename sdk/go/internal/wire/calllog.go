@@ -106,7 +106,9 @@ func (l *CallLog) AdviceAfterSecondCall(participant string, own OwnWork) string 
 
 	// The simplest case: another call's response names the same database.
 	if earlier := users(others, participant); len(earlier) > 0 {
-		if own.AskedToHold { // only the service knows why it did not use a hold
+		// The usual advice is to enable holds. If the run has already done so, the log cannot explain the failure,
+		// so leave the explanation to the service.
+		if own.AskedToHold {
 			return ""
 		}
 		return adviceForPair(earlier[0].response, second.response)

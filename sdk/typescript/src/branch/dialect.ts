@@ -25,8 +25,8 @@ export interface Dialect {
   /** Whether all session state consists of named settings, which a rollback restores. */
   readonly rollbackUndoesSettings: boolean;
   /**
-   * Whether the whole branch shares one snapshot, taken at its first non-locking read. This is the case in databases
-   * that default to REPEATABLE READ.
+   * Whether the database defaults to REPEATABLE READ. At that level, the whole branch shares one snapshot, taken at its
+   * first non-locking read.
    */
   readonly sharesSnapshot: boolean;
   /** Whether BEGIN inside a transaction commits that transaction, instead of being ignored. */

@@ -29,7 +29,8 @@ export async function statusAt(transport: Transport, node: string): Promise<Stat
 
   if (!status.leader && !status.ready) return new TryError(`${node} has no known leader`, 503, { reason: "NO_LEADER" });
 
-  // The node has not applied its log yet. Every node would reject a request that lacks the cluster id.
+  // A node that has just started does not know the cluster id until it has applied its Raft log. We cannot use its
+  // Status yet, because our requests must include that id.
   if (!status.cluster_id) return new TryError(`${node} is still starting`, 503, { reason: "NOT_READY" });
 
   return { ...status, node, at };

@@ -222,7 +222,7 @@ export class Hold<Callback> {
    * a concurrent change to that balance. The run therefore must not write to that database (see branch/reads.ts). Set
    * `needsReads` to find out which databases are affected.
    *
-   * @returns the affected databases, or undefined if they cannot be determined
+   * @returns the affected databases, or undefined if they cannot be determined. Rely on this only with `needsReads`.
    */
   drop({ needsReads = false } = {}): Promise<string[] | undefined> {
     const interrupted = this.#current?.work;

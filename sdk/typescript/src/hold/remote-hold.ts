@@ -1,4 +1,4 @@
-// Prepares or rolls back holds in the services that this process has called.
+// Prepares or rolls back the holds that this process has begun by calling other services.
 //
 // A service with a hold leaves its database transaction open for further calls, and responds with a "ticket" that
 // identifies the work so far. That work cannot commit until it is prepared. After the last call, the library therefore

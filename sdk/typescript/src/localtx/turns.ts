@@ -18,7 +18,10 @@ import type { Scope } from "./transaction.js";
 export class Turns {
   /** Determines which local transactions the running code is inside. */
   readonly ownership = new Ownership();
-  /** For each branch, the connections that the application has checked out, each with its open transaction, if any. */
+  /**
+   * One set of sessions per branch. A session represents a connection that the application has checked out. Its `scope`
+   * is set while a local transaction is open on that connection.
+   */
   readonly sessionsOfBranches: ReadonlySet<{ readonly scope?: Scope }>[] = [];
   /** Whether the request has stopped accepting statements and calls. */
   ended = false;
@@ -87,7 +90,7 @@ export class Turns {
     return this.#mutex.run(() => withoutContext(work));
   }
 
-  /** Makes the end of the request wait for a database operation. */
+  /** Records a database operation as in progress, so that `drain` waits for it before the request ends. */
   track<T>(operation: Promise<T>): Promise<T> {
     this.#operations.add(operation);
     return operation.finally(() => this.#operations.delete(operation));

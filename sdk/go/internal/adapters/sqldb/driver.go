@@ -9,8 +9,11 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// otherDatabases matches the import paths of well-known drivers for unsupported databases. An unlisted driver may wrap
-// a supported one, as tracing drivers do, so it can be checked only on its first use in a run.
+// otherDatabases matches the import paths of well-known drivers for unsupported databases, so that they can be rejected
+// early.
+//
+// We cannot simply reject every unfamiliar driver, because it might be a wrapper around a supported one, such as a
+// tracing driver. Any driver that is not listed here is therefore checked later, when a run first uses it.
 var otherDatabases = regexp.MustCompile(`^(modernc\.org/sqlite|github\.com/[^/]+/(go-sqlite3?|go-mssqldb|godror|go-ora|clickhouse-go|go-duckdb|duckdb-go))(/|$)`)
 
 // packageOf returns the import path of a driver's type, or "".

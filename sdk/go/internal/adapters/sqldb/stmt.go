@@ -13,7 +13,8 @@ import (
 
 // A prepared statement (a sql.Stmt, not to be confused with a prepared transaction) belongs to one database connection.
 // An application may prepare a statement once at startup, however, and then execute it both inside and outside runs.
-// The wrapper therefore keeps the SQL, and prepares it again when an execution needs it on another real connection.
+// These executions may use different connections. The wrapper therefore remembers the SQL text, so that it can prepare
+// the statement again on another connection when necessary.
 
 // sharedStmt is a statement prepared on the application's pool, and shared by all conns that prepare the same SQL.
 type sharedStmt struct {
@@ -44,11 +45,15 @@ type stmt struct {
 	loan   int // identifies the checkout of conn during which the statement was prepared; see conn.loans
 	shared *sharedStmt
 
-	// The statement as prepared on a real connection, and the session and target that it is bound to.
+	// The bind method prepares the SQL on a real connection, and sets these fields. bound is the resulting statement,
+	// session is the connection, and target is the *sql.Conn or *sql.Tx that was used to prepare it.
 	bound   *sql.Stmt
 	session *session
 	target  target
-	inRun   *localtx.Statement // the execution that bound it inside a run, or nil
+
+	// inRun is nil unless bound was prepared inside a run, on a branch's connection. Close uses it to wait until that
+	// connection is idle.
+	inRun *localtx.Statement
 }
 
 func (c *conn) Prepare(text string) (driver.Stmt, error) {
@@ -123,9 +128,10 @@ func (s *stmt) Close() (err error) {
 	if s.inRun == nil {
 		err = s.unbind()
 	} else if s.loan == c.loans {
-		// The statement is on a branch's connection, so wait until the connection is idle. If the request has ended, or
-		// the conn has since been returned to the pool, the branch closes the statement when it releases the
-		// connection.
+		// The statement was prepared on a branch's connection, which may be busy. Close it once the connection is idle.
+		//
+		// This step is skipped if c has since been returned to the pool, and WhenIdle fails if the request has ended.
+		// Neither case leaks the statement, because a branch closes its statements when it releases its connection.
 		_ = s.inRun.WhenIdle(func() error { err = s.unbind(); return nil })
 	}
 

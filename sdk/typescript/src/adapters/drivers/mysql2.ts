@@ -44,9 +44,12 @@ function split([rows, fields]: Result): Result[] {
 }
 
 /**
- * Reports a result through the Command that the application received, by calling its callback or emitting its events.
- * The driver cannot do that, because the library sent a separate copy of the statement. All rows are already in memory,
- * so a slow consumer cannot block the branch's connection.
+ * Passes a statement's result to the application, by calling the Command's callback or emitting its events.
+ *
+ * Normally mysql2 does this itself. Here, however, the library executes a copy of the statement, so mysql2 never runs
+ * the application's Command.
+ *
+ * All rows are already in memory at this point, so a slow consumer cannot block the branch's connection.
  */
 function deliver(result: Promise<Result>, command: Command): Command {
   const report: Callback = (error, ...results) => {

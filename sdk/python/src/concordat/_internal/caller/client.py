@@ -121,15 +121,15 @@ class Client:
             isolation: The isolation level in the caller's own databases, such as "READ COMMITTED".
 
                 "SERIALIZABLE" applies to all of the transaction's databases: serializable transactions behave as if
-                they ran one at a time. Every route that the function calls must declare that level too. See
-                docs/guides/isolation.md for the exact guarantees.
+                they ran one at a time. This holds only relative to other transactions at that level. Every route that
+                the function calls must declare that level too. See docs/guides/isolation.md for the exact guarantees.
 
                 Serializable transactions conflict more often, so allow retries. Wait until the transaction has
                 committed before you rely on any data that the function read. Set ``hold`` if the function needs to
                 continue after a failed call, or if two of its calls use the same database.
 
-                A serializable transaction cannot use a payload, a read replica or the ``independent`` option. It also
-                cannot be nested in a transaction with weaker isolation. These cases raise RollbackOnlyError.
+                A serializable transaction cannot use a payload, a read replica or work declared as independent. It
+                also cannot be nested in a transaction with weaker isolation. These cases raise RollbackOnlyError.
             timeout: The time limit for each run, at most 60 seconds.
             deadline: The total time limit for all runs and the commit, in seconds.
 

@@ -1,8 +1,11 @@
 """One execution of the caller's transaction function, called a *run* (L5).
 
-A Run collects branches, calls and callbacks, just like a request in a service. In addition, it chooses the timeouts
-that all services will use, and accepts payloads for the cluster to deliver. If the caller allows it, a run that used
-only one database commits there directly, without a prepare (a *one-phase commit*).
+Run extends Request, the class that tracks branches, outgoing calls and callbacks while a service handles an incoming
+request. The caller's function needs the same tracking.
+
+In addition, a Run chooses the timeouts that all services will use, and accepts payloads for the cluster to deliver. If
+the caller allows it, a run that used only one database commits there directly, without a prepare (a *one-phase
+commit*).
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from ..wire.signing import TransactionHeader
 from .lock_timeout import Deadlocks, choose_lock_timeout
 from .options import Options
 
-_TEST_TIMEOUT = 3600  # seconds for a run in test mode, which may be paused in a debugger
+# A run's timeout in test mode, in seconds. It is long so that a developer can pause a test in a debugger.
+_TEST_TIMEOUT = 3600
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,7 @@ def payload_branch(participant: str, payload: object) -> Json:
 
 
 class Run(Request):
-    """The request in which the caller's function runs."""
+    """The state of one execution of the caller's transaction function."""
 
     is_caller = True
 

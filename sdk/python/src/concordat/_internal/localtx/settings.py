@@ -56,8 +56,8 @@ class Settings:
         if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
             transaction.unknown_settings = True
 
-        # If the branch is held open for another call, that call would inherit any setting that cannot be restored.
-        # Record the error message with which to reject it.
+        # In a hold, the next call reuses this session. If a setting cannot be restored, it would leak into that call,
+        # so the library must reject the call. Store the reason now, for use in the error message.
         if UNKNOWN in session or transaction.unknown_settings:
             self._branch.unrestorable_session = (
                 "that call changed a setting whose name or scope is not clear from the SQL text: give set_config a "
@@ -83,13 +83,17 @@ class Settings:
         if transaction.scope:
             transaction.suspended_settings = self._branch.suspend_settings()
         else:
-            # An autocommit statement never resumes, so its settings need not be fetched. ``hide_settings`` is still
-            # needed, because its SQL also checks that no stored function has changed a session setting.
+            # This is a single autocommit statement. It will never be resumed, so there is no need to save its settings.
+            # Call ``hide_settings`` anyway, because it also checks whether a stored function has changed a session
+            # setting.
             self._branch.hide_settings()
 
-        # Suspending a transaction releases its savepoints. On resuming, the library reapplies the settings before it
-        # recreates the savepoints, so ``SAVEPOINT s; SET LOCAL ...`` is replayed in reverse order. A rollback to ``s``
-        # would then leave the setting in place. Mark the affected savepoints, so that such a rollback fails the run.
+        # Suspending a transaction releases its savepoints, and they cannot always be recreated exactly. Suppose that
+        # the application ran ``SAVEPOINT s`` and then ``SET LOCAL``. A rollback to ``s`` should undo the SET. When the
+        # transaction resumes, however, the library reapplies the setting first and creates ``s`` afterwards. A rollback
+        # to ``s`` would now leave the setting in place.
+        #
+        # Mark the affected savepoints, so that rolling back to one of them fails the run.
         for savepoint in transaction.savepoints:
             savepoint.lost_settings = savepoint.changed_settings
 

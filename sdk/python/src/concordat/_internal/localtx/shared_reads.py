@@ -26,7 +26,8 @@ class Written(enum.Enum):
     # The branch has made no writes, unless a plain read wrote as a side effect.
     NO = enum.auto()
 
-    # Some other statement may have written. The library must ask the database before it shares a savepoint again.
+    # The branch may have written, for example because a query called a stored function. The library must ask the
+    # database before it shares a savepoint again.
     UNKNOWN = enum.auto()
     YES = enum.auto()
 
@@ -44,10 +45,12 @@ class SharedReads:
         if "write" in statement.traits:
             self._written = Written.YES
         elif in_local_transaction or not statement.is_plain_read:
-            # Even a plain read can write, for example through a view. The error message in check_rollback tells users
-            # to run such a read in a local transaction. Any read in a local transaction therefore counts as a possible
-            # write. Otherwise check_rollback could blame the write on later autocommit reads, and fail the run
-            # unnecessarily.
+            # Inside a local transaction, even a plain read counts as a possible write, because that is where users are
+            # told to put reads with side effects (see the error in check_rollback).
+            #
+            # Suppose that such a read inserts an audit row through a view. If we ignored it, later autocommit reads
+            # would still share a savepoint. If one of them failed, check_rollback would find that the branch had
+            # written, and would fail the run even though the audit row was intact.
             self.note_possible_write()
 
     def note_possible_write(self) -> None:
@@ -76,7 +79,8 @@ class SharedReads:
 
         branch.defer("RELEASE SAVEPOINT concordat_0")
 
-        # A view's function may also have changed a setting. After a single read, the setting can simply be restored.
+        # A read can change a database setting, for example through a view that calls set_config. If there was only one
+        # read in the savepoint, no other read has seen the change, so it is enough to restore the old value.
         if reads == 1:
             branch.restore_settings()
         else:  # fail if a setting has changed, because the later reads may have run with the wrong value

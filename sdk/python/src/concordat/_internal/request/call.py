@@ -411,7 +411,7 @@ class OutgoingCall:
 def _are_usable(returned: Tickets, sent: Tickets | None) -> bool:
     """Return whether the tickets that a call returned can later be exchanged for receipts.
 
-    Tickets are valid only if the call asked for holds, and each must refer to a hold that is still open. In particular,
+    Tickets are valid only if the call asked for holds, and each must identify a step of an open hold. In particular,
     the special ticket DONE, which means "already prepared", is rejected. Otherwise, a service could falsely report that
     another service's work had been prepared.
     """

@@ -219,7 +219,7 @@ class IncomingRequest:
 
         if prepared and watched:
             self.callbacks_done = holder.spawn_callbacks(request.runtime, self._watch(watched))
-        elif not prepared:  # a successful call in a hold has already moved its callbacks to the hold
+        elif not prepared:  # if the request was held successfully, its callbacks have moved to the hold
             self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
         # A database cannot prevent a lost update if the run reads in one branch and later writes in another. The caller

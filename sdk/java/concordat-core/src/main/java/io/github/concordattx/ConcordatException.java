@@ -157,7 +157,8 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
 
         /**
-         * Returns the error code from the node, such as {@code NOT_FOUND}, or {@code UNAVAILABLE} if no node answered.
+         * Returns the node's reason for the error, or its error code if it gave no reason. An example is
+         * {@code NOT_FOUND}. Returns {@code UNAVAILABLE} if no node answered.
          */
         public String reason() {
             return reason;

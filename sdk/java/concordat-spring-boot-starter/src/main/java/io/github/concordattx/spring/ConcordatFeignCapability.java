@@ -106,8 +106,8 @@ public final class ConcordatFeignCapability implements Capability {
         public Response<feign.Response> send(Message message) throws IOException {
             Map<String, Collection<String>> headers = new LinkedHashMap<>(message.headers());
 
-            // The library asks for a new connection when pooled connections keep reaching a replica that does not have
-            // the run's hold. Closing those connections lets the load balancer choose again.
+            // The library asks for a new connection when pooled connections keep reaching a replica that is busy or
+            // does not have the run's hold. Closing those connections lets the load balancer choose again.
             if (message.newConnection()) {
                 headers.put("Connection", List.of("close"));
             }

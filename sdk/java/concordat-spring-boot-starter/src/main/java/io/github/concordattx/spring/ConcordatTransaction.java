@@ -28,7 +28,10 @@ public @interface ConcordatTransaction {
     String name() default "";
 
     /**
-     * The time limit per run, at most 60 s. If a run cannot be retried, its lock timeout is 25% to 50% of this limit.
+     * The time limit for each run. The maximum is 60 s.
+     *
+     * <p>This value also affects how long a statement waits for a database lock. When no retries are left, the wait is
+     * limited to between 25% and 50% of this value, or 2.5 to 5 s by default.
      */
     String timeout() default "10s";
 
@@ -58,6 +61,11 @@ public @interface ConcordatTransaction {
      */
     Isolation isolation() default Isolation.DEFAULT;
 
-    /** Exception types, including subclasses, that do not cause a rollback. They are rethrown after the commit. */
+    /**
+     * Exception types, including subclasses, that do not cause a rollback. They are rethrown after the commit.
+     *
+     * <p>This applies only to exceptions that the method throws. If the method returns a future that has failed, the
+     * transaction always rolls back.
+     */
     Class<? extends Throwable>[] noRollbackFor() default {};
 }

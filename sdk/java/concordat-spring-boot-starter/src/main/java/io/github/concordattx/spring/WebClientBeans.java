@@ -12,7 +12,10 @@ import org.springframework.web.reactive.function.client.WebClient;
  * take part in transactions.
  */
 final class WebClientBeans implements HttpClientPostProcessor.Adapter {
-    /** A no-op filter that marks excluded clients. Unlike a bean name, it is inherited by derived clients. */
+    /**
+     * A no-op filter that marks a client as excluded from transactions. The mark is a filter because {@code mutate()}
+     * copies filters, so any copy of an excluded client is excluded too.
+     */
     private static final ExchangeFilterFunction EXCLUDED = (request, next) -> next.exchange(request);
 
     @Override
@@ -23,8 +26,11 @@ final class WebClientBeans implements HttpClientPostProcessor.Adapter {
         }
         if (bean instanceof WebClient client && client.mutate() != null && needsFilter(client.mutate())) {
             // Put the filter first, so that a load-balancing filter chooses a replica again whenever the library
-            // resends a call. The client's connector is unknown and might follow a redirect, losing the receipts in
-            // that response, so services are told not to redirect.
+            // resends a call.
+            //
+            // We cannot tell whether this client follows redirects automatically. If it does, the library would never
+            // see the receipts in a redirect response. MAY_FOLLOW therefore tells services to fail the request instead
+            // of redirecting it.
             return client.mutate()
                     .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW)))
                     .build();

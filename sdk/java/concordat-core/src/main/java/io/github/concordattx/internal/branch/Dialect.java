@@ -378,8 +378,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     /**
      * Suspends the current local transaction's SET LOCAL values without fetching them, which saves a round trip
-     * compared with {@link #suspendLocalSettings}. Use it only inside a savepoint that will be rolled back, because
-     * only that rollback restores the values.
+     * compared with {@link #suspendLocalSettings}. Use it only if the values are never needed again, or if a rollback
+     * to an earlier savepoint will restore them.
      */
     public void hideLocalSettings() {}
 

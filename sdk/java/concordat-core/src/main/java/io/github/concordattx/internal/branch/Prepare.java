@@ -14,8 +14,11 @@ import java.sql.SQLException;
  */
 public final class Prepare {
     /**
-     * How long a branch's marker is kept after the run's timeout, in milliseconds, if a service is polling for the
-     * outcome. The marker is the only evidence that the branch committed.
+     * How long to keep the marker of a watched branch, in milliseconds after the run's timeout.
+     *
+     * <p>A service with after-commit or after-rollback callbacks needs to know the run's outcome, so it
+     * <em>watches</em> a branch by polling the database. The branch's marker is the only evidence of a commit, so it
+     * must be kept long enough for the service to see it.
      */
     public static final long MARKER_LIFE = 60_000;
 
@@ -24,8 +27,8 @@ public final class Prepare {
     /**
      * Prepares the branch. Errors are recorded as failures of the run.
      *
-     * @param watched whether a service will poll this branch to learn the outcome for its callbacks. If so, even a
-     *     read-only branch is prepared
+     * @param watched whether a service will poll the database for this branch's outcome (see {@link #MARKER_LIFE}). A
+     *     watched branch is prepared even if it is read-only
      * @return the receipt, or null if the branch failed or had nothing to commit
      */
     public static Receipt prepare(Branch branch, boolean watched) {

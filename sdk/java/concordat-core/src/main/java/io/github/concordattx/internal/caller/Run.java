@@ -298,8 +298,8 @@ final class Run {
         if (reply.outcome() == Outcome.ABORT) {
             settle(false);
 
-            // An aborted id can never commit, so a retry needs a new id. That rules out a retry if the application
-            // chose the id.
+            // An ABORT decision is final for its id, so a retry needs a new id. That rules out a retry if the
+            // application chose the id.
             boolean retryable = !chosenId && reply.text("/reason/code").equals("CONFLICT");
             throw new Failed(error, retryable);
         }

@@ -188,8 +188,8 @@ final class Overlap {
     }
 
     /**
-     * Calls the driver to execute a statement or fetch its rows. A statement that fails is recorded as a possible
-     * write, because it may already have taken locks.
+     * Executes a statement that has passed all checks, or fetches its rows. A statement that fails is recorded as a
+     * possible write, because it may already have taken locks.
      */
     <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         try {
