@@ -194,6 +194,7 @@ func TestVersion(t *testing.T) {
 		{"", "git tag v1.2.3 && git tag sdk/go/v1.2.3", "1.2.3\n"},
 		{"", "sed -i s/1.2.3/1.2.3-rc.1/ $(git ls-files) && git -c user.name=test -c user.email= commit -qam rc && git tag v1.2.3-rc.1", "1.2.3-rc.1\n"},
 		{"", "echo not published yet >>CHANGELOG.md && git tag v1.2.3", "call Concordat unpublished: CHANGELOG.md"},
+		{"", "rm -r test && git tag v1.2.3", "has no compatibility fixtures"},
 		{"", "git tag v1.2.4", "has the tag v1.2.4"},
 		{"", "git tag v1.2.3 && touch new", "differs from v1.2.3"},
 	}
@@ -208,6 +209,8 @@ func TestVersion(t *testing.T) {
 			}
 			writeFile(t, filepath.Join(dir, name), text+"\n")
 		}
+		writeFile(t, filepath.Join(dir, "test/compat/testdata/1.2.3/fixture"), "")
+
 		cmd := exec.CommandContext(t.Context(), "sh", "-c", "git init -q && git add . && git -c user.name=test -c user.email= commit -qm test && "+c.then+" && "+script)
 		cmd.Dir = dir
 		cmd.Env = slices.Concat(os.Environ(), []string{"GIT_CONFIG_GLOBAL=" + os.DevNull})
