@@ -71,15 +71,17 @@ def navigation() -> list[dict[str, list[str]]]:
     return tabs
 
 
-def error_messages() -> list[list[str]]:
-    """Return the fixed parts of each message in the error reference that is specific enough to identify its entry."""
+def error_messages() -> list[dict]:
+    """Return the entry's title and the fixed parts of each message that is specific enough to identify its entry."""
     # The messages before this heading only introduce another one.
     _, entries = ERRORS.read_text().split("\n## Transaction outcomes\n")
     messages = []
-    for line in re.findall(r"^ {4}(\S.*)", entries, re.MULTILINE):
-        parts = [part.strip() for part in re.split(r"\S*…\S*", line) if part.strip()]
-        if len(" ".join(parts).split()) >= 4:
-            messages.append(parts)
+    for entry in re.split(r"^#+ ", entries, flags=re.MULTILINE):
+        title, _, text = entry.partition("\n")
+        for line in re.findall(r"^ {4}(\S.*)", text, re.MULTILINE):
+            parts = [part.strip() for part in re.split(r"\S*…\S*", line) if part.strip()]
+            if len(" ".join(parts).split()) >= 4:
+                messages.append({"title": title, "parts": parts})
     return messages
 
 

@@ -70,7 +70,7 @@ func TestSiteSearchForPastedErrors(t *testing.T) {
 			"wait for all calls before you return",
 		"missing-receipt": "ConcordatException$MissingReceipt: transaction llhafb2p3ugqempozdnu: the response has no valid Concordat-Receipts " +
 			"header, so the service's work may have committed outside the transaction (POST http://seats/book: 200). Add Concordat to that service, " +
-			"bypass any cache for requests with the Concordat-Transaction header, or wrap the call in Concordat.outside if its work may commit " +
+			"bypass any cache for requests with the header Concordat-Transaction, or wrap the call in Concordat.outside if its work may commit " +
 			"independently (in Spring, concordat.excluded-clients excludes a whole client)",
 		"no-signing-key": "ValueError: this service has no signing key, but a route takes part in transactions: set CONCORDAT_SIGNING_KEYS or " +
 			"the signing_keys option. In a test, turn on concordat.testing before the application starts",
@@ -85,6 +85,27 @@ func TestSiteSearchForPastedErrors(t *testing.T) {
 			"is bound to its thread. Make com.acme.Checkout.pay an ordinary function, and do its work on that thread",
 	} {
 		if first := p.search(message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
+			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
+		}
+	}
+}
+
+// Every entry is found by its shortest message, which has the fewest words to set it apart from other pages.
+func TestSiteSearchForEveryEntry(t *testing.T) {
+	p, url := openSite(t)
+	p.do(chromedp.Navigate(url + "/docs/reference/errors/"))
+	p.until(`typeof errorMessages !== 'undefined'`)
+	messages := eval[map[string]string](p, `Object.fromEntries(errorMessages
+		.toSorted((a, b) => b.parts.join().length - a.parts.join().length)
+		.map(({ title, parts }) => [[...document.querySelectorAll('h2, h3')].find((h) => h.firstChild.textContent === title).id, parts.join(' x17 ')]))`)
+	if len(messages) < 50 {
+		t.Fatalf("only %d entries have messages", len(messages))
+	}
+
+	p.press(".md-search__button")
+	p.until(`%s.activeElement.matches('input')`, searchDialog)
+	for anchor, message := range messages {
+		if first := p.search("transaction k3x9: " + message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
 			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
 		}
 	}
