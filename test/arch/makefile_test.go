@@ -145,6 +145,7 @@ func TestAffectedParts(t *testing.T) {
 		"sdk/java/pom.xml test/sdk/java.go":    "every part",
 		"CHANGELOG.md pages/unread.md":         "test-arch",
 		"other/backup.md":                      "test-arch",
+		"other/protocol.md":                    "test-arch",
 		"pages/protocol.md":                    "test test-arch",
 		"pages/backup.md":                      "test-arch test-databases",
 		"pages/unread.md fsm/run.go":           "every part",
