@@ -4,7 +4,7 @@ package hold
 // identifies the hold and its latest call. To end the hold, the library sends the ticket back in an OPTIONS request
 // that asks the service either to prepare the work or to drop it (roll it back).
 //
-// A hold must be ended by whoever began it. For example, if a handler in service A begins a hold by calling service B,
+// The process that began a hold ends it. For example, if a handler in service A begins a hold by calling service B,
 // A must send the OPTIONS request, because only A knows B's address.
 
 import (

@@ -11,7 +11,7 @@ import (
 
 // If the run uses WithHold, a called service keeps its branch open and returns a ticket (a token that identifies the
 // hold) instead of a receipt. Before the run can commit, each hold must be prepared with one more request, sent as
-// OPTIONS to the URL of the first call. Whoever made that call sends the OPTIONS request: if A calls B and B calls C, A
+// OPTIONS to the URL of the first call. The same process sends both requests: if A calls B and B calls C, A
 // sends it to B, and B sends it to C.
 
 // noteNewHold checks whether a call began a new hold in the service that it reached. If so, it saves the call's address
