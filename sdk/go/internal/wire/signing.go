@@ -216,7 +216,8 @@ func parse(text string) (run Run, ok bool) {
 	run.Hold = parameters["hold"] != nil
 	run.Tickets = tickets
 	run.End = strings.Join(parameters["end"], ",")
-	endOK := parameters["end"] == nil || run.End == Prepare || run.End == Drop
+	endsHold := run.Hold && (run.End == Prepare || run.End == Drop)
+	endOK := parameters["end"] == nil || endsHold
 	return run, ok && ticketsOK && endOK
 }
 

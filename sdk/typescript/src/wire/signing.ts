@@ -160,11 +160,11 @@ function parseRequest(value: string): RunParameters | undefined {
   const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
   if (!validNames || !validTimes) return undefined;
 
-  // `hold` and `end` are optional, but must be well-formed if they are present.
+  // `hold` and `end` are optional, but must be well-formed if they are present. `end` requires `hold`.
   const list = single("hold", /^.*$/);
   const tickets = list === undefined ? undefined : parseTickets(list);
   const end = single("end", /^(prepare|drop)$/) as End | undefined;
-  const validHold = (tickets || named("hold").length === 0) && (end || named("end").length === 0);
+  const validHold = (tickets || named("hold").length === 0) && ((end && tickets) || named("end").length === 0);
   const noRedirect = named("no-redirect").length > 0;
   const serializable = named("serializable").length > 0;
   return validHold ? { id, run, timeout, lockTimeout, expires, serializable, tickets, end, noRedirect } : undefined;
