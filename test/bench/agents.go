@@ -31,7 +31,7 @@ func agents(ctx context.Context, b *bench) {
 		test "$(ip -o link show up)" = "" # the namespace is new
 		ip link set lo up`))
 
-	var rows []row
+	var pairs [2][]row // for each kind of transfer, its rows with separate agents and with agents in the nodes
 	var losses []func()
 	for i, shape := range []string{separateAgents, agentsInNodes} {
 		db := b.postgres()
@@ -41,10 +41,10 @@ func agents(ctx context.Context, b *bench) {
 		c.assignGroups(ctx)
 
 		t := c.newTransfers(db, dsns)
-		for _, s := range t.systems {
+		for kind, s := range t.systems {
 			s.name += shape
 			s.others = func() []int { return append(db.processes(), pids(c.others...)()...) }
-			rows = append(rows, row{s, 64, false})
+			pairs[kind] = append(pairs[kind], row{s, 64, false})
 			losses = append(losses, func() {
 				t.prepareForFault(ctx)
 				c.loseLeader(ctx, s, transferRate, afterKill, c.killLeader)
@@ -55,7 +55,15 @@ func agents(ctx context.Context, b *bench) {
 		}
 	}
 
-	b.measureRows(ctx, rows...)
+	// An agent closes connections that have been idle for 8 seconds, and reopens them gradually. If all four systems took
+	// turns, each would be idle for that long, and its next round would mostly measure logins.
+	for _, pair := range pairs {
+		for _, r := range pair {
+			b.warmUp(ctx, r.system, r.callers, 4*b.Duration)
+		}
+		b.measureRows(ctx, pair...)
+	}
+
 	for range b.Rounds {
 		for _, measure := range losses {
 			measure()
