@@ -38,7 +38,10 @@ func agents(ctx context.Context, b *bench) {
 		bed := b.newTestbed(fmt.Sprint("agents-", i))
 		bed.agentsInNodes = shape == agentsInNodes
 		c, dsns := bed.startLedgers(ctx, db)
-		c.assignGroups(ctx)
+		groups := c.assignGroups(ctx, firstGroup+i*nodes)
+		cutOff := func(ctx context.Context, leader *localcluster.Node) (time.Time, func()) {
+			return cutOffNode(ctx, leader, groups[leader.ID])
+		}
 
 		t := c.newTransfers(db, dsns)
 		for kind, s := range t.systems {
@@ -49,7 +52,7 @@ func agents(ctx context.Context, b *bench) {
 				t.prepareForFault(ctx)
 				c.loseLeader(ctx, s, transferRate, afterKill, c.killLeader)
 				t.prepareForFault(ctx)
-				c.loseLeader(ctx, s, transferRate, afterPartition, c.cutOffLeader)
+				c.loseLeader(ctx, s, transferRate, afterPartition, cutOff)
 				transferred(ctx, t.pools)
 			})
 		}
@@ -71,13 +74,19 @@ func agents(ctx context.Context, b *bench) {
 	}
 }
 
-// assignGroups restarts each node in a group of its own.
-func (c *cluster) assignGroups(ctx context.Context) {
+// assignGroups restarts each node in a group of its own, numbered from first, and returns the groups by node id.
+//
+// Clusters must not share groups. Cutting off one cluster's leader would then also cut off a follower of the other, which
+// would double its heartbeat timeout and delay that cluster's next failover.
+func (c *cluster) assignGroups(ctx context.Context, first int) map[string]int {
+	groups := map[string]int{}
 	for i, n := range c.Nodes {
-		n.Configure = func(cmd *exec.Cmd) { cmd.SysProcAttr.Credential = &syscall.Credential{Gid: uint32(firstGroup + i)} }
+		groups[n.ID] = first + i
+		n.Configure = func(cmd *exec.Cmd) { cmd.SysProcAttr.Credential = &syscall.Credential{Gid: uint32(first + i)} }
 		check(errors.Join(n.Kill(), n.Start()))
 	}
 	c.awaitHealthy(ctx)
+	return groups
 }
 
 // awaitHealthy waits until all nodes have caught up, and the leader can use every agent.
@@ -124,10 +133,10 @@ func (c *cluster) killLeader(_ context.Context, leader *localcluster.Node) (time
 	return began, func() { check(leader.Start()) }
 }
 
-// cutOffLeader drops the packets that the leader sends, also to the databases, and those for its ports.
-func (c *cluster) cutOffLeader(ctx context.Context, leader *localcluster.Node) (time.Time, func()) {
-	rules := fmt.Sprintf("*filter\n-A OUTPUT -m owner --gid-owner %d -j DROP\n", firstGroup+c.leader)
-	for _, address := range []string{leader.RPC, leader.Raft, leader.HTTP} {
+// cutOffNode drops the packets that the node in that group sends, also to the databases, and those for its ports.
+func cutOffNode(ctx context.Context, n *localcluster.Node, group int) (time.Time, func()) {
+	rules := fmt.Sprintf("*filter\n-A OUTPUT -m owner --gid-owner %d -j DROP\n", group)
+	for _, address := range []string{n.RPC, n.Raft, n.HTTP} {
 		_, port, _ := net.SplitHostPort(address)
 		rules += "-A INPUT -p tcp --dport " + port + " -j DROP\n"
 	}
