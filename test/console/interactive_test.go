@@ -52,7 +52,7 @@ func TestInteractive(t *testing.T) {
 
 	p.press(`a[title="trip-5"]`)
 	p.shows("COMMITTED everywhere. An earlier run rolled back because a deadlock occurred at seats.", "swap seats", "in the same order")
-	p.visit("transaction?id=trip-3", "Rolled back", "add luggage", "option 'hold'")
+	p.visit("transaction?id=trip-3", "Rolled back", "add luggage", "'hold' option")
 	p.inspect("rolled-back")
 
 	p.visit("overview", "book tripCommittedpayments, seats", "upgradeRolled backpaymentsLock timeout at payments")
