@@ -80,13 +80,28 @@ func (f firstStatements) observe(db string, step Step, earlier ...Step) (result 
 
 // compare runs a step as the first and as the second of a branch. The second spends a round trip on its savepoint, as the
 // first does on the begin unless it carries that.
+//
+// A count can be too high, but never too low. HikariCP tests a connection that has been idle, and older versions of pgjdbc
+// flush each simple query of a pipeline, so the server may answer between two writes. After a mismatch, compare therefore
+// repeats the step and uses the lowest counts.
 func (f firstStatements) compare(step Step, want string, savedTrips int64) {
 	f.Helper()
 	db := step["db"].(string)
-	first, firstTrips := f.observe(db, step)
-	later, laterTrips := f.observe(db, step, Exec(db, "SHOW work_mem"))
+	count := func() (int64, int64) {
+		f.Helper()
+		first, firstTrips := f.observe(db, step)
+		later, laterTrips := f.observe(db, step, Exec(db, "SHOW work_mem"))
+		f.Check(first == later && strings.Contains(first, want), "%v: got %q as the first statement and %q later, want %q in both", step, first, later, want)
+		return firstTrips, laterTrips
+	}
 
-	f.Check(first == later && strings.Contains(first, want), "%v: got %q as the first statement and %q later, want %q in both", step, first, later, want)
+	const maxRepeats = 50
+	firstTrips, laterTrips := count()
+	for repeats := 0; laterTrips-firstTrips != savedTrips && repeats < maxRepeats && !f.Failed(); repeats++ {
+		first, later := count()
+		firstTrips = min(firstTrips, first)
+		laterTrips = min(laterTrips, later)
+	}
 	f.Check(laterTrips-firstTrips == savedTrips, "%v: got %d round trips as the first statement and %d later, want %d fewer", step, firstTrips, laterTrips, savedTrips)
 }
 
