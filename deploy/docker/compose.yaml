@@ -80,7 +80,7 @@ services:
   postgres:
     image: postgres:17.6
     restart: always
-    command: ["postgres", "-c", "max_prepared_transactions=200"]
+    command: ["postgres", "-c", "max_prepared_transactions=2000"]
     environment:
       POSTGRES_PASSWORD: ${ADMIN_PASSWORD:?}
     configs: [{source: seats, target: /docker-entrypoint-initdb.d/seats.sql}]

@@ -133,7 +133,7 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 			"GRANT pg_signal_backend TO the participant's role")
 		f.Check(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),
 			fmt.Sprintf("%d, but up to %d branches execute concurrently", capacity, s.options.MaxBranches),
-			fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(200, 4*s.options.MaxBranches)))
+			fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(2000, 4*s.options.MaxBranches)))
 		f.Check(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
 			"create a role for the participant with only the privileges it needs")
 		f.Check(idle == 0 || idle > sqlbranch.IdleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),

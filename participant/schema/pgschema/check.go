@@ -263,8 +263,8 @@ func checkSettings(version, prepared int, standby bool) (problems []error) {
 	}
 	if prepared == 0 {
 		problems = append(problems, errors.New("max_prepared_transactions is 0, so nothing can be prepared. Raise it, on standbys first: "+
-			"in postgresql.conf (on Debian, 'pg_conftool set max_prepared_transactions 200') or, "+
-			"as an administrator, run: ALTER SYSTEM SET max_prepared_transactions = 200; and then restart the server"))
+			"in postgresql.conf (on Debian, 'pg_conftool set max_prepared_transactions 2000') or, "+
+			"as an administrator, run: ALTER SYSTEM SET max_prepared_transactions = 2000; and then restart the server"))
 	}
 	return problems
 }
