@@ -119,8 +119,8 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	},
 	pb.Report_LOCK_TIMEOUT: {
 		"a lock timeout occurred",
-		"The transaction waited too long for a lock or a pooled connection. A deadlock across two databases also appears as a lock timeout. " +
-			"Call services and lock rows in the same order everywhere, keep transactions short, and check the size of the pool.",
+		"The transaction waited too long for a lock. A deadlock across two databases also appears as a lock timeout. " +
+			"Call services and lock rows in the same order everywhere, and keep transactions short.",
 	},
 	pb.Report_SERIALIZATION_FAILURE: {
 		"a serialization failure occurred",
@@ -132,9 +132,14 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 		"A service kept its database transaction open between calls, and a later call did not find it. After a restart or a deployment, a retry succeeds. " +
 			"If this keeps happening, configure the load balancer to hash on the Concordat-Run header, and check that no two services share a name.",
 	},
+	pb.Report_EXHAUSTED: {
+		"a resource was exhausted",
+		"A pool had no free connection, a service had no free thread, or PostgreSQL reached max_prepared_transactions. The application's error says which. " +
+			"Callers limit their concurrency until the overload ends. If it persists, look for slow statements and hung services before you add capacity.",
+	},
 	pb.Report_OTHER_CONFLICT: {
 		"a conflict occurred",
-		"A retry may succeed. Typical causes are a service with no free threads, or PostgreSQL reaching max_prepared_transactions. See the application's error for details.",
+		"A retry may succeed. A typical cause is a database that has just restarted or failed over. See the application's error for details.",
 	},
 	pb.Report_SECOND_CALL: {
 		"a second call used the same database",

@@ -244,7 +244,7 @@ const (
 	Report_APPLICATION_ERROR Report_Failure = 1
 	// A database detected a deadlock.
 	Report_DEADLOCK Report_Failure = 2
-	// A wait for a lock or a connection timed out. A deadlock across databases ends in this way too.
+	// A wait for a lock timed out. A deadlock across databases ends in this way too.
 	Report_LOCK_TIMEOUT Report_Failure = 3
 	// A concurrent transaction changed data that this one had read.
 	Report_SERIALIZATION_FAILURE Report_Failure = 4
@@ -269,6 +269,8 @@ const (
 	// The caller neither submitted nor released the run, so its prepared branches were rolled back at its timeout.
 	// The leader records this itself, and ignores it in a caller's report.
 	Report_ABANDONED Report_Failure = 14
+	// A connection pool, a service's threads or PostgreSQL's max_prepared_transactions was exhausted.
+	Report_EXHAUSTED Report_Failure = 15
 )
 
 // Enum value maps for Report_Failure.
@@ -289,6 +291,7 @@ var (
 		12: "CLUSTER_ERROR",
 		13: "UNAVAILABLE",
 		14: "ABANDONED",
+		15: "EXHAUSTED",
 	}
 	Report_Failure_value = map[string]int32{
 		"FAILURE_UNSPECIFIED":   0,
@@ -306,6 +309,7 @@ var (
 		"CLUSTER_ERROR":         12,
 		"UNAVAILABLE":           13,
 		"ABANDONED":             14,
+		"EXHAUSTED":             15,
 	}
 )
 
@@ -4631,7 +4635,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xb3\x05\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xc2\x05\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
@@ -4643,7 +4647,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04Call\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
-	"\bduration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\"\xa2\x02\n" +
+	"\bduration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\"\xb1\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -4660,7 +4664,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\bCANCELED\x10\v\x12\x11\n" +
 	"\rCLUSTER_ERROR\x10\f\x12\x0f\n" +
 	"\vUNAVAILABLE\x10\r\x12\r\n" +
-	"\tABANDONED\x10\x0e\"M\n" +
+	"\tABANDONED\x10\x0e\x12\r\n" +
+	"\tEXHAUSTED\x10\x0f\"M\n" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +

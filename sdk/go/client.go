@@ -94,6 +94,8 @@ type Result struct {
 // [WithMaxRetries]. A failure detected by the library or the cluster is returned as an [*Error], which wraps f's error
 // if there was one.
 //
+// Under overload, a run may have to wait before it begins, for at most half of its timeout; see [ErrOverloaded].
+//
 // If ctx already belongs to a run, f joins that run. An error from f then fails the run with [ErrRollbackOnly].
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options ...Option) (Result, error) {
 	return public(c.caller.Transaction(ctx, f, collect(options)))

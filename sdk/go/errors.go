@@ -9,9 +9,13 @@ import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 // https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
 var (
 	// ErrConflict indicates a failure that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost
-	// hold, or a refusal by the cluster, for example after a database failover. [Client.Transaction] returns it only
-	// when no retries remain.
+	// hold, an exhausted resource such as a connection pool, or a refusal by the cluster, for example after a database
+	// failover. [Client.Transaction] returns it only when it cannot retry any more.
 	ErrConflict = wire.ErrConflict
+	// ErrOverloaded means that the function was never called, because a resource is exhausted and too many transactions
+	// with the same name are waiting for it. A server should respond with status 503. The error does not say whether an
+	// earlier call has committed the id passed to [WithID].
+	ErrOverloaded = wire.ErrOverloaded
 	// ErrSecondCall means that two calls used the same database in separate database transactions. If both went to one
 	// service, see [WithHold]. If two services, or a service and the caller, share a database, see [Route.Independent].
 	ErrSecondCall = wire.ErrSecondCall

@@ -33,7 +33,7 @@ var limitCases = []Case{
 		second, r := hold()
 		r.OK("ok")
 		_, r = hold()
-		r.Answers(409, lockTimedOut)
+		r.Answers(409, exhausted)
 		c.Check(strings.Contains(r.Parameter("reason"), "max holds"), "the reason does not name the limit: %v", r.Message)
 		c.PostTo(service, "/run", nil, c.Row("b").Read()).OK("100")
 

@@ -125,7 +125,7 @@ var reportCases = []Case{
 	{Name: "L14/the kind and the place of a failure pass through services", Once: true, Run: func(c *C) {
 		for failure, kind := range map[string]string{
 			"conflict": "OTHER_CONFLICT", "conflict deadlock": "DEADLOCK", "conflict lock-timeout": "LOCK_TIMEOUT",
-			"conflict serialization": "SERIALIZATION_FAILURE", "conflict lost-hold": "LOST_HOLD",
+			"conflict serialization": "SERIALIZATION_FAILURE", "conflict lost-hold": "LOST_HOLD", "conflict exhausted": "EXHAUSTED",
 			"second-call shop": "SECOND_CALL", "missing-receipt": "MISSING_RECEIPT", "rollback-only": "ROLLBACK_ONLY",
 		} {
 			p := proxy(c, nil)
@@ -221,7 +221,7 @@ var reportCases = []Case{
 		// Some pools wait for a connection instead of failing, and a timeout counts as a fault too.
 		cutOff()
 		for _, failure := range reported(c.Row("a").Add(1)) {
-			c.Check(slices.Contains([]string{"UNAVAILABLE", "LOCK_TIMEOUT", "RUN_TIMEOUT"}, failure), "a database that is down is reported as %s", failure)
+			c.Check(slices.Contains([]string{"UNAVAILABLE", "EXHAUSTED", "RUN_TIMEOUT"}, failure), "a database that is down is reported as %s", failure)
 		}
 	}},
 	{Name: "L14/a report that fails or hangs changes nothing, and is not repeated", Once: true, Run: func(c *C) {

@@ -325,7 +325,7 @@ test("a short wait ends in a conflict if the pool is exhausted, but not if it op
   };
   const slow = call(opening.pool);
   const open = (await opened) as () => void;
-  assert.equal(await call(exhausted.pool), "failed conflict lock-timeout");
+  assert.equal(await call(exhausted.pool), "failed conflict exhausted");
   open();
   assert.equal(await slow, `1 ${RECEIPT}`);
 });

@@ -90,12 +90,16 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 		defer cancel()
 	}
 
+	waitingSince := time.Now()
 	if b.IsHeld() {
 		b.freeSlot, err = options.TakeSlot(limited)
 	}
 	if err == nil {
 		b.tenant = b.Pool.tenant(ctx)
 		b.Conn, err = b.Pool.Connect(limited)
+	}
+	if time.Since(waitingSince) > time.Second {
+		b.scope.Failures.MarkSlowPool()
 	}
 	if err == nil {
 		return nil
@@ -107,7 +111,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	case errors.As(err, &refusal): // a configuration error, such as a pool that is too small for holds
 		return b.scope.Failures.Fail(refusal)
 	case limited.Err() != nil && ctx.Err() == nil: // our own time limit has expired
-		return b.Fail(&wire.Failure{Kind: wire.ErrConflict, Conflict: wire.LockTimeout, Message: fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err)})
+		return b.Fail(wire.Exhaustion(fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err), nil))
 	case !errors.Is(ctx.Err(), context.Canceled):
 		b.scope.Failures.MarkUnavailable() // if the run rolls back, report an outage rather than an application error
 	}

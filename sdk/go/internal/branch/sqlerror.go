@@ -155,7 +155,7 @@ func (b *Branch) explain(err error, step string) error {
 	case b.HasEarlierCalls && sessionHasEnded(state, number):
 		return b.Fail(LostConnection(err))
 	case step == "prepare" && state == stateOutOfMemory:
-		return b.Fail(&wire.Failure{Kind: wire.ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
+		return b.Fail(wire.Exhaustion("the database has no room for another prepared transaction", err))
 	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
 		return b.Fail(wire.RollbackOnly("a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
 	case step == "prepare" && state == stateNotSupported:

@@ -23,6 +23,7 @@ type Client struct {
 	test     *testCluster    // nil except in test mode
 	keys     wire.Keys
 	tracer   wire.Tracer
+	limiter  limiter
 	suspects suspects // the transaction names that recently hit a lock timeout; see locktimeout.go
 	warned   sync.Map // the transaction names for which the subtransaction warning has been logged
 }

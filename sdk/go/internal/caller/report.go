@@ -26,6 +26,7 @@ var (
 	}
 	conflictNames = map[string]string{
 		wire.Deadlock: "DEADLOCK", wire.LockTimeout: "LOCK_TIMEOUT", wire.Serialization: "SERIALIZATION_FAILURE", wire.LostHold: "LOST_HOLD",
+		wire.Exhausted: "EXHAUSTED",
 	}
 )
 

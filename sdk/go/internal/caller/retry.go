@@ -23,24 +23,23 @@ const maxRepeatedCall = 3
 
 // repeat runs f until a run commits, fails permanently, or exhausts the retry limit or deadline.
 func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (cluster.Result, error) {
-	var cause *wire.Error                 // the error of the last run that was not cut short by the deadline
-	var causeReport cluster.FailureReport // the same failure, as it is reported to the console
+	var causeReport cluster.FailureReport // t.lastError, as it is reported to the console
 
 	for ; ; t.retries++ {
 		result, retry, err := t.run(ctx, f)
 		if !retry {
 			// If the deadline cut this run short, the preceding conflict is the more informative error.
-			if cutShort := err != nil && cause != nil && over(ctx) && interrupted(err); !cutShort {
+			if cutShort := err != nil && t.lastError != nil && over(ctx) && interrupted(err); !cutShort {
 				return result, err
 			}
 			t.lastFailure = causeReport
 			break
 		}
 
-		cause = err.(*wire.Error)
+		t.lastError = err.(*wire.Error)
 		causeReport = t.lastFailure
 		if !t.mayRetry() {
-			return result, cause.Because(t.adviceToRetry(cause))
+			return result, t.lastError.Because(t.adviceToRetry(t.lastError))
 		}
 
 		// In test mode, ctx does not expire after defaultDeadline, so enforce that limit here. The first retry is
@@ -53,8 +52,8 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 
 	// Time ran out while retrying. Return the last conflict together with the context's error, and use the last run's
 	// id, under which the console lists the transaction.
-	cause.ID = t.ID
-	return cluster.Result{ID: t.ID}, cause.Because(cmp.Or(ctx.Err(), context.DeadlineExceeded))
+	t.lastError.ID = t.ID
+	return cluster.Result{ID: t.ID}, t.lastError.Because(cmp.Or(ctx.Err(), context.DeadlineExceeded))
 }
 
 func (t *transaction) mayRetry() bool { return t.retries < t.MaxRetries }

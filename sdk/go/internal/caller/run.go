@@ -12,9 +12,9 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file executes one run of a transaction. It waits until the cluster has a leader, calls the application's
-// function, prepares the caller's own branches, and asks the cluster to commit. Finally, it invokes the callbacks that
-// match the outcome. The loop that starts another run after a conflict is in retry.go.
+// This file executes one run of a transaction. It waits for a permit and for the cluster to have a leader, calls the
+// application's function, prepares the caller's own branches, and asks the cluster to commit. Finally, it invokes the
+// callbacks that match the outcome. The loop that starts another run after a conflict is in retry.go.
 
 // run executes f once and tries to commit. If retry is true, the error is a *wire.Error and another run may succeed.
 func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_ cluster.Result, retry bool, _ error) {
@@ -22,10 +22,15 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		return t.runInTestMode(ctx, f)
 	}
 
-	st, notReady := t.cluster.Ready(ctx)
-	if notReady != nil {
-		notReady.ID = t.ID
-		return cluster.Result{ID: t.ID}, false, notReady
+	permit, err := t.admit(ctx)
+	if err != nil {
+		return cluster.Result{ID: t.ID}, false, err
+	}
+	defer t.limiter.release(permit)
+
+	st, err := t.awaitLeader(ctx) // the leader may have failed during the wait for the permit
+	if err != nil {
+		return cluster.Result{ID: t.ID}, false, err
 	}
 
 	// Each run normally gets a new id. An id from WithID is an idempotency key, so check that it is unused before
@@ -39,8 +44,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		}
 	}
 
-	deadline, _ := ctx.Deadline()
-	timeout := min(cmp.Or(t.Timeout, defaultTimeout), time.Until(deadline))
+	timeout := t.runTimeout(ctx)
 	lockTimeout, suspicious := t.lockTimeout(timeout)
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
 	run.Serializable = t.isSerializable()
@@ -52,7 +56,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	t.lastCalls = &r.Calls.Log
 
 	// The function literal runs only if f or the prepare fails. Its argument is the error that f returned, if any.
-	retry, err := t.work(ctx, r, f, func(own error) {
+	retry, err = t.work(ctx, r, f, func(own error) {
 		// Reaching the default lock timeout suggests a deadlock across databases. To break such deadlocks sooner,
 		// temporarily shorten the lock timeout for transactions with this name; see locktimeout.go.
 		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
@@ -64,11 +68,15 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		t.noteFailure(st, r, failure)
 		runCallbacks(r, false)
 	})
+	permit.exhausted = r.Failures.ExhaustedResource()
 	if err != nil {
 		return cluster.Result{ID: t.ID}, retry, err
 	}
 
 	result, retry, err := t.commit(ctx, st, r)
+	if t.cluster.WasOverloadedSince(permit.grantedAt) {
+		permit.exhausted = "the cluster reached one of its quotas"
+	}
 	if err != nil {
 		t.noteCommitFailure(ctx, st, err)
 		if !errors.Is(err, wire.ErrUnknownOutcome) {
@@ -77,11 +85,52 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		return result, retry, err
 	}
 
+	permit.committed = true
 	t.committed = true
 	t.unlogged = nil // there is no rollback to report, even if an earlier run failed
 	runCallbacks(r, true)
 	return result, false, nil
 }
+
+// runTimeout returns the timeout of a run that begins now.
+func (t *transaction) runTimeout(ctx context.Context) time.Duration {
+	deadline, _ := ctx.Deadline()
+	return min(cmp.Or(t.Timeout, defaultTimeout), time.Until(deadline))
+}
+
+func (t *transaction) awaitLeader(ctx context.Context) (*cluster.Status, error) {
+	st, err := t.cluster.Ready(ctx)
+	if err != nil {
+		err.ID = t.ID
+		return nil, err
+	}
+	return st, nil
+}
+
+// admit waits until the cluster has a leader and the concurrency limit allows another run.
+func (t *transaction) admit(ctx context.Context) (*permit, error) {
+	arrived := time.Now()
+	if _, err := t.awaitLeader(ctx); err != nil {
+		return nil, err
+	}
+
+	name := t.Name
+	if t.submitted {
+		name = submittedName
+	}
+	permit, resource := t.limiter.acquire(ctx, name, time.Since(arrived), t.runTimeout(ctx)/2)
+	switch {
+	case permit != nil:
+		return permit, nil
+	case t.lastError != nil: // the function has already run, so this is not a rejection
+		return nil, t.lastError.Because(cmp.Or(ctx.Err(), errRetryNotAdmitted))
+	case canceled(ctx):
+		return nil, (&wire.Error{ID: t.ID}).Because(ctx.Err())
+	}
+	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The exhausted resource: " + resource}
+}
+
+var errRetryNotAdmitted = errors.New("it was not retried, because its concurrency limit was reached")
 
 // runCallbacks runs the request's AfterCommit or AfterRollback callbacks.
 func runCallbacks(r *request.Request, committed bool) {

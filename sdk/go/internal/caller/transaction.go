@@ -33,6 +33,7 @@ type transaction struct {
 	// console. The unlogged field identifies the node to report to. It is nil if the last run needs no report.
 	unlogged *cluster.Status
 
+	lastError   *wire.Error           // the most recent retryable error
 	lastFailure cluster.FailureReport // the cause of the most recent failure
 	lastCalls   *wire.CallLog         // the calls made by the last run
 }

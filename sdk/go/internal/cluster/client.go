@@ -48,6 +48,8 @@ type Client struct {
 	failed string  // the node at which a try last failed
 	search *search // the leader search in progress, or nil
 
+	overloadedAt time.Time // when a node last answered OVERLOADED
+
 	// unanswered counts the commit requests (Submits) that are being resent for lack of an answer. While there are any,
 	// the cluster may be down, so no new runs start.
 	unanswered int

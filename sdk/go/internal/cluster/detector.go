@@ -12,9 +12,10 @@ import (
 // vote. The client therefore probes all nodes for evidence of a failover whenever a request is slow. See "Following a
 // failover" in docs/design/libraries/cluster.md.
 const (
-	slowAfter     = 500 * time.Millisecond // how long a request may take before it counts as slow
-	probeInterval = 100 * time.Millisecond // the time between probes of an address
-	silentAfter   = 10                     // consecutive unanswered probes that mark an address as unresponsive
+	slowAfter         = 500 * time.Millisecond // how long a request may take before it counts as slow
+	probeInterval     = 100 * time.Millisecond // the time between probes of an address
+	busyProbeInterval = time.Second            // the same, while other requests are succeeding
+	silentAfter       = 10                     // consecutive unanswered probes that mark an address as unresponsive
 )
 
 // failureDetector probes the nodes for as long as any try (a single transmission of a request) is slow. All of a
@@ -24,6 +25,15 @@ type failureDetector struct {
 	waiting map[*slowTry]struct{}
 	// unanswered counts the probes sent to each address since its last response. It is nil while the detector is idle.
 	unanswered map[string]int
+
+	lastProbe, lastSuccess time.Time
+}
+
+// succeeded records that the cluster has answered a try.
+func (d *failureDetector) succeeded() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.lastSuccess = time.Now()
 }
 
 type slowTry struct {
@@ -77,6 +87,12 @@ func (c *Client) probeAll() bool {
 		return false
 	}
 
+	// If other tries are succeeding, the cluster is probably just busy, and frequent probes would add to its load.
+	if time.Since(d.lastSuccess) < slowAfter && time.Since(d.lastProbe) < busyProbeInterval {
+		return true
+	}
+
+	d.lastProbe = time.Now()
 	for _, address := range c.nodes {
 		if d.unanswered[address]++; d.unanswered[address] == silentAfter {
 			c.CloseIdleConnections() // pooled connections may all lead to the dead machine

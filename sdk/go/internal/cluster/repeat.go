@@ -57,6 +57,7 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 			err = c.try(watched, TryTimeout, now.address+call.path, st.ClusterID+"/"+st.Timeline, body, out)
 			stop()
 			if err == nil {
+				c.detector.succeeded()
 				call.Sent = true
 				return nil
 			}
@@ -67,7 +68,10 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 			if !err.resend() {
 				return err
 			}
-			if !errors.Is(ctx.Err(), context.Canceled) {
+			if err.reason() == "OVERLOADED" { // the node is alive, and a search or a quick resend would add to its load
+				c.noteOverload()
+				tries = max(tries, triesUntilLongestPause)
+			} else if !errors.Is(ctx.Err(), context.Canceled) {
 				c.forget(now, now.address) // search for a node again, and avoid this one if possible
 			}
 		}
@@ -89,6 +93,21 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 		}
 	}
 }
+
+func (c *Client) noteOverload() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.overloadedAt = time.Now()
+}
+
+// WasOverloadedSince reports whether the cluster has answered any of the client's requests with OVERLOADED since t.
+func (c *Client) WasOverloadedSince(t time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.overloadedAt.After(t)
+}
+
+const triesUntilLongestPause = 18
 
 // pause backs off between tries, and returns false if ctx ends first. The backoff grows slowly, so that callers resume
 // soon after a leader election ends.

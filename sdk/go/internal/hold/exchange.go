@@ -86,7 +86,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 
 		case reply.Status == http.StatusTooManyRequests && response.Value == "busy":
 			if !e.Repeatable || e.From.Remaining() < giveUpAt {
-				return reply, response, &wire.Failure{Kind: wire.ErrConflict, Message: "the service is busy: it is stopping, or has no free thread for this transaction"}
+				return reply, response, wire.Exhaustion("the service is busy: it is stopping, or has no free thread for this transaction", nil)
 			}
 
 			// Back off exponentially, with jitter.

@@ -19,7 +19,9 @@ import (
 type key struct{}
 
 // outside marks work that the application keeps out of any run.
-type outside struct{}
+type outside struct {
+	enclosed bool // whether the context derives from that of a run
+}
 
 // ordinary marks an incoming request without a transaction. Its handler may use wrapped pools with the request's
 // context, except while the handler is inside Client.Transaction. At that point, a statement with the request's context
@@ -35,10 +37,19 @@ func From(ctx context.Context) *Request {
 }
 
 // Outside returns a context whose work is not part of any run.
-func Outside(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, outside{}) }
+func Outside(ctx context.Context) context.Context {
+	return context.WithValue(ctx, key{}, outside{enclosed: derivesFromRun(ctx)})
+}
 
 // IsOutside reports whether ctx comes from Outside.
-func IsOutside(ctx context.Context) bool { return ctx.Value(key{}) == outside{} }
+func IsOutside(ctx context.Context) bool {
+	_, ok := ctx.Value(key{}).(outside)
+	return ok
+}
+
+func derivesFromRun(ctx context.Context) bool {
+	return From(ctx) != nil || ctx.Value(key{}) == outside{enclosed: true}
+}
 
 // Ordinary returns the context for an incoming request without a transaction.
 func Ordinary(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, &ordinary{}) }

@@ -39,6 +39,15 @@ func (r *Request) ClaimGoroutine() (release func()) {
 	}
 }
 
+// IsEnclosed reports whether the calling code was started by a run, for example as outside work or as a callback.
+func IsEnclosed(ctx context.Context) bool {
+	if derivesFromRun(ctx) {
+		return true
+	}
+	_, claimed := claims.Load(localtx.GoroutineID())
+	return claimed
+}
+
 // CheckLostContext detects a statement or call that was given the wrong context, and would therefore commit outside the
 // transaction. It returns an error if this goroutine is executing a run but ctx carries no run. Lenient pools and
 // outgoing calls need this check, because they otherwise accept any context.

@@ -16,6 +16,7 @@ var (
 // The remaining sentinel errors. All of them are documented in package concordat.
 var (
 	ErrNoTransaction    = errors.New("concordat: no transaction")
+	ErrOverloaded       = errors.New("concordat: overloaded")
 	ErrAborted          = errors.New("concordat: aborted")
 	ErrAlreadyCommitted = errors.New("concordat: already committed")
 	ErrUnknownOutcome   = errors.New("concordat: unknown outcome")

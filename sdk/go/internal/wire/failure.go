@@ -23,6 +23,7 @@ const (
 	Deadlock      = "deadlock"
 	Serialization = "serialization"
 	LostHold      = "lost-hold"
+	Exhausted     = "exhausted"
 )
 
 var conflictMessages = map[string]string{
@@ -30,6 +31,7 @@ var conflictMessages = map[string]string{
 	Deadlock:      "a branch was involved in a deadlock",
 	Serialization: "a branch had a serialization failure",
 	LostHold:      "a service lost its hold on the transaction's earlier calls",
+	Exhausted:     "a resource was exhausted",
 }
 
 // Failure describes why a run cannot commit.
@@ -85,6 +87,11 @@ func Conflict(kind string, cause error) *Failure {
 // HoldLost returns the conflict for a service that has lost the work of earlier calls.
 func HoldLost(message string, cause error) *Failure {
 	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
+}
+
+// Exhaustion returns the conflict for a run that found no free connection, thread or prepared transaction slot.
+func Exhaustion(message string, cause error) *Failure {
+	return &Failure{Kind: ErrConflict, Conflict: Exhausted, Message: message, Cause: cause}
 }
 
 // ForLaterWork returns the error for statements and calls that the application attempts after f.

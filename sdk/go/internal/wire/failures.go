@@ -18,6 +18,7 @@ import (
 type Failures struct {
 	failed      chan struct{}
 	unavailable atomic.Bool
+	slowPool    atomic.Bool
 
 	mu              sync.Mutex
 	failure         *Failure
@@ -119,3 +120,20 @@ func (fs *Failures) MarkUnavailable() { fs.unavailable.Store(true) }
 
 // Unavailable reports whether MarkUnavailable was called.
 func (fs *Failures) Unavailable() bool { return fs.unavailable.Load() }
+
+// MarkSlowPool records that the request waited long for a connection, whether or not it got one.
+func (fs *Failures) MarkSlowPool() { fs.slowPool.Store(true) }
+
+// ExhaustedResource describes the resource that the request found exhausted, or returns "" if there was none.
+func (fs *Failures) ExhaustedResource() string {
+	if f := fs.Failure(); f != nil && f.Conflict == Exhausted {
+		if participant := f.Participant(); participant != "" {
+			return f.Message + " (at " + participant + ")"
+		}
+		return f.Message
+	}
+	if fs.slowPool.Load() {
+		return "the caller's pool had no free connection for over a second"
+	}
+	return ""
+}

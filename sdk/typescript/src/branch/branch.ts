@@ -171,6 +171,7 @@ export class Branch implements BranchState {
     const limit = scope.poolTimeout;
     const conflict = new AbortController();
     const timer = setInterval(() => mayDeadlock && pool.exhausted() && conflict.abort(), limit);
+    const waitingSince = performance.now();
 
     try {
       await this.acquire(MAX_TIMEOUT, AbortSignal.any([scope.signal, conflict.signal]));
@@ -179,9 +180,10 @@ export class Branch implements BranchState {
         scope.failures.unavailable ||= !scope.signal.aborted;
         throw error;
       }
-      throw scope.failures.failConflict("lock-timeout", new Error(`the pool had no free connection for ${limit} ms`));
+      throw scope.failures.failConflict("exhausted", new Error(`the pool had no free connection for ${limit} ms`));
     } finally {
       clearInterval(timer);
+      scope.failures.slowPool ||= performance.now() - waitingSince > 1000;
     }
   }
 

@@ -154,7 +154,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   // First, the errors that a retry may resolve. 53200 here means that max_prepared_transactions has been reached.
   const noSlotToPrepare = state === "53200" && step === "prepare";
   const lostHold = hasEarlierCalls && isDisconnection(cause) && !signal.aborted;
-  const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "other" : conflictOf(cause);
+  const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "exhausted" : conflictOf(cause);
   if (conflict) return failures.failConflict(conflict, cause);
 
   // Next, the errors from Concordat's routines. YC002 means that the database cannot accept branches at the moment.

@@ -13,6 +13,7 @@ import { duration, within } from "../support/time.js";
 import { checkId } from "../wire/names.js";
 import { loadSigningKeys } from "../wire/signing.js";
 import { ClusterCoordinator } from "./commit.js";
+import { Limiter } from "./limiter.js";
 import { LockTimeouts } from "./lock-timeout.js";
 import { callSite } from "./report.js";
 import { DEFAULT_DEADLINE, MAX_DEADLINE, Transaction } from "./retry.js";
@@ -43,6 +44,7 @@ function fromEnvironment({ env } = process): ClusterOptions {
 export class Client {
   readonly #options: ClusterOptions;
   readonly #signingKey?: string;
+  readonly #limiter = new Limiter();
   readonly #lockTimeouts = new LockTimeouts();
   readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
@@ -64,6 +66,7 @@ export class Client {
   #execute<T>(work: Work<T>, options: RunPlan): Promise<Result & { value: T }> {
     const client = {
       coordinator: this.#coordinator(),
+      limiter: this.#limiter,
       lockTimeouts: this.#lockTimeouts,
       warned: this.#warned,
       signingKey: this.#signingKey,

@@ -21,7 +21,7 @@ import { type Coordinator, type Decision, type Outcome, type Result, Retry, type
 export class ClusterCoordinator implements Coordinator {
   readonly role = "caller";
 
-  constructor(private readonly cluster: Cluster) {}
+  constructor(readonly cluster: Cluster) {}
 
   async begin(plan: RunPlan, signal: AbortSignal): Promise<Decision> {
     const status = await this.cluster.ready(signal, plan.id);

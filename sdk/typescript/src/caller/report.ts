@@ -42,6 +42,7 @@ const CONFLICTS: Record<ConflictKind, string> = {
   "lock-timeout": "LOCK_TIMEOUT",
   serialization: "SERIALIZATION_FAILURE",
   "lost-hold": "LOST_HOLD",
+  exhausted: "EXHAUSTED",
   other: "OTHER_CONFLICT",
 };
 

@@ -7,6 +7,7 @@ import { duration, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
 import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
+import { type Permit, SUBMITTED } from "./limiter.js";
 import { type Failure, formatDuration, type Report, withCalls } from "./report.js";
 import { type History, Run, type Shared } from "./run.js";
 import { type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
@@ -106,7 +107,7 @@ export class Transaction<T> {
 
     for (;;) {
       try {
-        return await this.#run(signal);
+        return await this.#run(signal, await this.#admit(signal, previous?.error));
       } catch (error) {
         if (error instanceof Retry) {
           previous = { error: error.error, failure: this.#history.failure };
@@ -145,16 +146,57 @@ export class Transaction<T> {
     throw cause;
   }
 
-  /** Waits until the cluster has a leader, and then executes one run. */
-  async #run(signal: AbortSignal): Promise<Result & { value: T }> {
-    const { client, options, work } = this;
-    const decision = await client.coordinator.begin(options, signal);
-    options.signal?.throwIfAborted();
-    this.#latest = { decision, retries: this.#retries };
+  /** The timeout of a run that begins now. */
+  get #runTimeout(): number {
+    return Math.max(Math.min(this.#timeout, this.#remaining), 1);
+  }
 
-    const timeout = Math.max(Math.min(this.#timeout, this.#remaining), 1);
-    const age = performance.now() - this.#begun;
-    const attempt = { timeout, age, isFirst: this.#retries === 0, mayRetry: this.#mayRetry };
-    return await new Run(client, work, options, attempt, this.#history).execute(decision, () => this.#report);
+  /** Waits until the cluster has a leader and the concurrency limit allows another run. */
+  async #admit(signal: AbortSignal, lastError?: ConcordatError): Promise<Permit> {
+    const { client, options } = this;
+    const arrived = performance.now();
+    await client.coordinator.cluster?.ready(signal, options.id);
+
+    try {
+      return await client.limiter.acquire(options.onlyPayloads ? SUBMITTED : options.label, {
+        id: options.id,
+        leaderWait: performance.now() - arrived,
+        maxWait: this.#runTimeout / 2,
+        signal: options.signal,
+      });
+    } catch (error) {
+      if (!lastError || options.signal?.aborted) throw error;
+
+      // The function has already run, so this is not a rejection.
+      const message = `${lastError.message}; it was not retried, because its concurrency limit was reached`;
+      throw new ConcordatError(lastError.kind, message, lastError);
+    }
+  }
+
+  /** Executes one run, and releases its permit. */
+  async #run(signal: AbortSignal, permit: Permit): Promise<Result & { value: T }> {
+    const { client, options, work } = this;
+    try {
+      const decision = await client.coordinator.begin(options, signal);
+      options.signal?.throwIfAborted();
+      this.#latest = { decision, retries: this.#retries };
+
+      const age = performance.now() - this.#begun;
+      const attempt = {
+        permit,
+        timeout: this.#runTimeout,
+        age,
+        isFirst: this.#retries === 0,
+        mayRetry: this.#mayRetry,
+      };
+      const result = await new Run(client, work, options, attempt, this.#history).execute(decision, () => this.#report);
+      permit.committed = true;
+      return result;
+    } finally {
+      const { cluster } = client.coordinator;
+      if (cluster && cluster.overloadedAt > permit.grantedAt)
+        permit.exhausted ??= "the cluster reached one of its quotas";
+      client.limiter.release(permit);
+    }
   }
 }

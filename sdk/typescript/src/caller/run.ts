@@ -11,6 +11,7 @@ import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
 import { participantOf, randomName } from "../wire/names.js";
+import type { Limiter, Permit } from "./limiter.js";
 import type { LockTimeouts } from "./lock-timeout.js";
 import { type Failure, failureOf, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
@@ -26,6 +27,7 @@ const TEST_TIMEOUT = 3_600_000;
 /** The state shared by all of a client's transactions. */
 export interface Shared {
   coordinator: Coordinator;
+  limiter: Limiter;
   lockTimeouts: LockTimeouts;
   /**
    * The names of the transactions that have already triggered the warning about too many PostgreSQL subtransactions.
@@ -46,6 +48,7 @@ export interface History {
 
 /** A run's position in the sequence of retries. Times are in milliseconds. */
 interface Attempt {
+  permit: Permit;
   timeout: number;
   /** The time since the transaction began. */
   age: number;
@@ -101,10 +104,12 @@ export class Run<T> {
       // Give running statements a moment to finish, because interrupting one closes its connection.
       await request.drainBriefly();
       await decision.rollBack(request);
+      this.attempt.permit.exhausted = request.failures.exhaustedResource;
       this.history.failure = { failure, participant: request.failure?.participant ?? request.failures.participant };
       await request.effects.runCallbacks("rollback");
       throw reported;
     });
+    this.attempt.permit.exhausted = request.failures.exhaustedResource;
 
     // Phase two: the cluster decides, unless the run used one-phase commit.
     const result = await this.#commit(decision, request, report).catch(async (error: unknown) => {

@@ -4,6 +4,7 @@
 // the function is called again.
 
 import type { IsolationLevel } from "../branch/isolation.js";
+import type { Cluster } from "../cluster/client.js";
 import type { Request } from "../request/request.js";
 import type { ConcordatError } from "../wire/errors.js";
 import type { Report } from "./report.js";
@@ -44,6 +45,8 @@ export interface TransactionOptions extends SubmitOptions {
    *
    * The name also affects lock waits. When a transaction times out waiting for a lock, the library suspects a deadlock.
    * For the next 10 s, transactions with the same name or function wait only briefly for locks.
+   *
+   * Under overload, transactions with the same name also share a concurrency limit.
    */
   name?: string;
   /**
@@ -119,6 +122,8 @@ export interface RunPlan extends TransactionOptions {
 /** Decides transactions' outcomes: the real cluster, or a fake in test mode. The signals abort at the deadline. */
 export interface Coordinator {
   readonly role: "caller" | "test";
+  /** Undefined in test mode. */
+  readonly cluster?: Cluster;
   readonly forceRetry?: boolean;
   /** Waits until a run may start. Throws if the application's chosen id has already been used. */
   begin(plan: RunPlan, signal: AbortSignal): Promise<Decision>;

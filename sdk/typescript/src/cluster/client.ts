@@ -38,6 +38,8 @@ export interface Tries {
 /** Exponential backoff. It grows slowly, so that a caller does not sleep long past the end of a leader election. */
 export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 1.25 ** tries, 500), signal);
 
+const TRIES_UNTIL_LONGEST_PAUSE = 18;
+
 export class Cluster {
   /**
    * The Submits that got no response and are being resent. While there are any, the cluster is probably down, so new
@@ -45,6 +47,8 @@ export class Cluster {
    * docs/design/libraries/cluster.md.
    */
   readonly unanswered = new Set<Promise<unknown>>();
+  /** When a node last answered OVERLOADED. */
+  overloadedAt = 0;
   #status?: Status;
   /** The ongoing search for a usable node, if any. */
   #search?: Promise<Status | TryError>;
@@ -172,7 +176,13 @@ export class Cluster {
         tries.sent ||= error.sent;
         tries.unanswered ||= error.sent && !error.rejected;
         if (error.action !== "RESEND") return error;
-        this.forget(now, now.node);
+        if (error.details.reason === "OVERLOADED") {
+          // The node is alive, and a search or a quick resend would add to its load.
+          this.overloadedAt = performance.now();
+          n = Math.max(n, TRIES_UNTIL_LONGEST_PAUSE);
+        } else {
+          this.forget(now, now.node);
+        }
       }
 
       // If the deadline interrupted this try, the previous error is more informative.

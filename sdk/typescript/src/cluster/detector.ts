@@ -16,6 +16,8 @@ import { type Transport, TryError } from "./try.js";
 const SLOW_AFTER = 500;
 /** The interval between probes of the same URL, in milliseconds. */
 const INTERVAL = 100;
+/** The interval while other requests are succeeding. */
+const BUSY_INTERVAL = 1000;
 /** A URL counts as silent after this many consecutive unanswered probes. */
 const SILENT_AFTER = 10;
 
@@ -26,6 +28,8 @@ export class FailureDetector {
   /** The number of probes sent to each URL since its last response. */
   readonly #unanswered = new Map<string, number>();
   #running = false;
+  #lastProbe = Number.NEGATIVE_INFINITY;
+  #lastSuccess = Number.NEGATIVE_INFINITY;
 
   /** `forget` is called with the Status of each abandoned request, and returns whether that Status was still cached. */
   constructor(
@@ -46,7 +50,9 @@ export class FailureDetector {
     };
 
     try {
-      return await withAlarm(SLOW_AFTER, join, signal, send);
+      const answer = await withAlarm(SLOW_AFTER, join, signal, send);
+      if (!(answer instanceof TryError)) this.#lastSuccess = performance.now();
+      return answer;
     } finally {
       leave?.();
     }
@@ -63,6 +69,13 @@ export class FailureDetector {
       return;
     }
 
+    setTimeout(() => this.#probeAll(), INTERVAL).unref();
+
+    // If other requests are succeeding, the cluster is probably just busy, and frequent probes would add to its load.
+    const now = performance.now();
+    if (now - this.#lastSuccess < SLOW_AFTER && now - this.#lastProbe < BUSY_INTERVAL) return;
+
+    this.#lastProbe = now;
     for (const node of this.transport.nodes) {
       const unanswered = (this.#unanswered.get(node) ?? 0) + 1;
       this.#unanswered.set(node, unanswered);
@@ -71,7 +84,6 @@ export class FailureDetector {
       if (unanswered === SILENT_AFTER) this.transport.closeIdleConnections();
       void statusAt(this.transport, node).then((news) => this.#learn(node, news));
     }
-    setTimeout(() => this.#probeAll(), INTERVAL).unref();
   }
 
   /** Handles a probe's result, and abandons the requests that are no longer worth waiting for. */

@@ -93,7 +93,7 @@ export class Exchange<T> {
       if (isBusy) {
         if (sender.remaining < giveUpAt) {
           throw this.#giveUp(
-            "other",
+            "exhausted",
             "the service is busy: it is stopping, or has no free thread for this transaction",
           );
         }
@@ -122,7 +122,7 @@ export class Exchange<T> {
    * Fails the run with a conflict, and returns the error to throw. A request that only rolls back a hold ("drop") does
    * not fail the run here, because some rollbacks are best effort. RemoteHold.drop decides whether the run must fail.
    */
-  #giveUp(kind: "other" | "lost-hold", reason: string): Error {
+  #giveUp(kind: "exhausted" | "lost-hold", reason: string): Error {
     const cause = new Error(`${reason} (${this.describe()})`);
     return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause);
   }

@@ -149,7 +149,7 @@ export class Hold<Callback> {
     await within(scope.poolTimeout, scope.signal, (signal) => pool.slots.take(this, limit, signal)).catch(() => {
       scope.signal.throwIfAborted();
       const cause = `the pool was at its max holds limit (${limit}); raise maxHolds or the pool's size`;
-      throw scope.failures.failConflict("lock-timeout", cause);
+      throw scope.failures.failConflict("exhausted", cause);
     });
 
     await branch.connect(true).catch((error) => {

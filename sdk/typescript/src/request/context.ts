@@ -14,7 +14,10 @@ import { REFUSALS } from "./serializable.js";
 /** What the async context contains: the current request, "outside" for outside work, or nothing. */
 export type Context = Request | "outside" | undefined;
 
-export const context = (): Context => storage.getStore() as Context;
+export function context(): Context {
+  const store = storage.getStore();
+  return store === "enclosed" ? "outside" : (store as Context);
+}
 
 /** Returns the request that the running code belongs to, or undefined outside a transaction. */
 export function current(): Request | undefined {

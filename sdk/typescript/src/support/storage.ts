@@ -3,8 +3,11 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { processWide } from "./globals.js";
 
-/** The current request, "outside" for work that is explicitly outside a transaction, or undefined for neither. */
-type Store = object | "outside" | undefined;
+/**
+ * The current request, "outside" for work that is explicitly outside a transaction, or undefined for neither.
+ * "enclosed" is like "outside", but for outside work that a request has started, and for a request's callbacks.
+ */
+type Store = object | "outside" | "enclosed" | undefined;
 
 export const storage = processWide("storage", new AsyncLocalStorage<Store>());
 
@@ -32,8 +35,10 @@ export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...a
  * `afterCommit` or use a job queue in the database. Only the job queue survives a crash.
  */
 export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
+  const isInRequest = typeof storage.getStore() === "object" || isEnclosed();
+
   // Await inside the context, because ORM queries are lazy and start only when awaited.
-  return storage.run("outside", async () => await work());
+  return storage.run(isInRequest ? "enclosed" : "outside", async () => await work());
 }
 
 /**
@@ -41,5 +46,9 @@ export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
  * such code must not carry a transaction header.
  */
 export function isOutside(): boolean {
-  return storage.getStore() === "outside";
+  return storage.getStore() === "outside" || isEnclosed();
+}
+
+export function isEnclosed(): boolean {
+  return storage.getStore() === "enclosed";
 }

@@ -3,8 +3,12 @@
  * `unknown-outcome`. After `missing-receipt` or `rollback-only`, work that bypassed the transaction may have committed
  * separately.
  *
- * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster refused,
- *   for example after a database failover. No retries are left.
+ * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, an exhausted resource such as a
+ *   connection pool, or a run that the cluster refused, for example after a database failover. The library cannot retry
+ *   any more.
+ * - `overloaded`: the function was never called, because too many transactions with its name are waiting for an
+ *   exhausted resource. A server should respond with status 503. This does not say whether an earlier call has
+ *   committed the `id`.
  * - `second-call`: the run tried to open a second branch in a database that it had already used. The fix depends on the
  *   cause:
  *   - If the run called one service twice, set the transaction's `hold` option.
@@ -24,7 +28,14 @@
  * - `cluster`: the cluster rejected the request, or could not be reached.
  */
 export type ErrorKind =
-  FailureKind | "timeout" | "aborted" | "already-committed" | "unknown-outcome" | "no-transaction" | "cluster";
+  | FailureKind
+  | "overloaded"
+  | "timeout"
+  | "aborted"
+  | "already-committed"
+  | "unknown-outcome"
+  | "no-transaction"
+  | "cluster";
 
 /** The reasons why a run cannot commit, from lowest to highest precedence. */
 export const FAILURES = ["conflict", "second-call", "missing-receipt", "rollback-only"] as const;

@@ -13,6 +13,7 @@ export const CONFLICTS = {
   "lost-hold":
     "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
     "maxTimeout",
+  exhausted: "a resource was exhausted",
   other: "the transaction had a conflict",
 };
 export type ConflictKind = keyof typeof CONFLICTS;
@@ -35,6 +36,8 @@ export class Failures {
   participant?: string;
   /** Whether a database or service was unavailable. This is used only for diagnostics, and does not fail the run. */
   unavailable = false;
+  /** Whether the request waited long for a connection, whether or not it got one. */
+  slowPool = false;
   /** The first reason passed to `forbidSuccess`. */
   veto?: string;
   /** The failure that `failNestedFunction` recorded, if any. */
@@ -45,6 +48,15 @@ export class Failures {
     private readonly id: string,
     readonly holdMode: HoldMode,
   ) {}
+
+  /** Describes the resource that the request found exhausted, if any. */
+  get exhaustedResource(): string | undefined {
+    const { conflict, failure, participant } = this;
+    if (failure?.kind === "conflict" && conflict === "exhausted") {
+      return failure.message + (participant ? ` (at ${participant})` : "");
+    }
+    return this.slowPool ? "the caller's pool had no free connection for over a second" : undefined;
+  }
 
   /** Creates and returns a failure. It is recorded unless one of equal or higher precedence already exists. */
   fail(kind: FailureKind, message: string, details: Details = {}): ConcordatError {

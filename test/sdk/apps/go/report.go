@@ -68,7 +68,7 @@ var kinds = []struct {
 	err  error
 	name string
 }{
-	{concordat.ErrUnknownOutcome, "unknown-outcome"}, {concordat.ErrAlreadyCommitted, "already-committed"}, {concordat.ErrAborted, "aborted"},
+	{concordat.ErrOverloaded, "overloaded"}, {concordat.ErrUnknownOutcome, "unknown-outcome"}, {concordat.ErrAlreadyCommitted, "already-committed"}, {concordat.ErrAborted, "aborted"},
 	{concordat.ErrRollbackOnly, "rollback-only"}, {concordat.ErrMissingReceipt, "missing-receipt"}, {concordat.ErrSecondCall, "second-call"},
 	{concordat.ErrConflict, "conflict"}, {concordat.ErrNoTransaction, "no-transaction"},
 }

@@ -27,6 +27,7 @@ KINDS = {
     concordat.MissingReceiptError: "missing-receipt",
     concordat.RollbackOnlyError: "rollback-only",
     concordat.AbortedError: "aborted",
+    concordat.OverloadedError: "overloaded",
     concordat.AlreadyCommittedError: "already-committed",
     concordat.UnknownOutcomeError: "unknown-outcome",
     concordat.NoTransactionError: "no-transaction",

@@ -10,7 +10,9 @@ from contextvars import ContextVar
 from typing import Final
 
 OUTSIDE: Final = "outside"
-context: ContextVar[object] = ContextVar("concordat", default=None)  # a request, OUTSIDE or None
+# Like OUTSIDE, but for outside work that a request has started, and for a request's callbacks.
+ENCLOSED: Final = "enclosed"
+context: ContextVar[object] = ContextVar("concordat", default=None)  # a request, OUTSIDE, ENCLOSED or None
 
 
 class Bound(AbstractContextManager[None]):

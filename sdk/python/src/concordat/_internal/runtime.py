@@ -245,6 +245,9 @@ class Backoff:
         self._next = 0.01
         self._factor = factor
 
+    def skip_to_longest(self) -> None:
+        self._next = self._longest
+
     async def pause(self) -> bool:
         """Sleep and return True, or return False immediately if the sleep would reach the deadline."""
         if time.monotonic() + self._next >= self._deadline:

@@ -21,6 +21,7 @@ import copy
 import enum
 import functools
 import re
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -29,7 +30,7 @@ from typing import Any, TypeVar
 from ..context import OUTSIDE, Bound
 from ..log import logger
 from ..wire.errors import ConflictError, Error, SecondCallError
-from ..wire.failure import LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, lost_hold
+from ..wire.failure import EXHAUSTED, LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
 from .driver import Lease, PoolTimeoutError, query
 from .isolation import Isolation, parse_level, strictest
@@ -168,6 +169,7 @@ class Branch(ABC):
             # is waiting for those locks. If the run holds locks, wait only briefly, and then report a conflict so that
             # it can be retried.
             wait = state.remaining() if holds_no_locks else state.connection_timeout
+            waiting_since = time.monotonic()
             try:
                 with Bound(OUTSIDE):
                     self.lease = lease(max(0.001, min(wait, state.remaining())))
@@ -177,10 +179,12 @@ class Branch(ABC):
                     state.unavailable = True
                     raise error.__cause__ or error from None
                 message = f"the pool had no free connection for {wait:.1f} s"
-                raise state.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
+                raise state.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
             except Exception as error:
                 state.unavailable |= not isinstance(error, Error)
                 raise
+            finally:
+                state.slow_pool |= time.monotonic() - waiting_since > 1
 
             self.connected = True
             with self.breaking_on_error():

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from ..wire.errors import ConflictError
-from ..wire.failure import Failure
+from ..wire.failure import EXHAUSTED, Failure
 from ..wire.names import milliseconds
 from .branch import Branch
 from .dialect import Dialect, Query
@@ -336,7 +336,12 @@ class PostgresBranch(Branch):
         # 53200 is out_of_memory, which PostgreSQL reports when max_prepared_transactions is reached.
         if error_code(error) == "53200":
             self.fail(
-                Failure(ConflictError, f"the database has no room for another prepared transaction: {error}", error)
+                Failure(
+                    ConflictError,
+                    f"the database has no room for another prepared transaction: {error}",
+                    error,
+                    EXHAUSTED,
+                )
             )
         elif error_code(error) == NOT_SUPPORTED and "NOTIFY" in str(error):
             self.state.forbid(

@@ -65,6 +65,8 @@ class RunState:
         # True if a database or service was unavailable. If the run then fails, the diagnostic report to the cluster
         # gives an outage as the cause.
         self.unavailable = False
+        # True if the request waited long for a connection, whether or not it got one.
+        self.slow_pool = False
         self.ended = False  # the request accepts no more work
         self.voted = False  # ``failure`` can no longer change
 

@@ -24,6 +24,7 @@ from ..runtime import Asyncio, Runtime, Threads, drive
 from ..wire.errors import Error
 from ..wire.signing import load_keys
 from .commit import Committer
+from .limiter import Limiter
 from .lock_timeout import Deadlocks
 from .options import Options, Outcome, Result
 from .retry import Transaction
@@ -74,6 +75,7 @@ class Client:
         self._cluster = Cluster([Node(url, credentials, token, ca) for url in nodes])
         self._keys = load_keys(signing_keys)
         self._deadlocks = Deadlocks()
+        self._limiters: dict[int, Limiter] = {}  # keyed by process id, because locks and runs do not survive a fork
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -278,10 +280,12 @@ def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transac
     """Set up the retry loop for one invocation, using a simulated cluster in test mode."""
     if mode := testmode.active:
         attempts = Attempts(runtime, options, in_test_mode=True)
-        return Transaction(attempts, CommitterInTestMode(mode, attempts), [], Deadlocks())
+        return Transaction(attempts, CommitterInTestMode(mode, attempts), [], Deadlocks(), Limiter())
 
     client, attempts = client or default_client(), Attempts(runtime, options)
-    return Transaction(attempts, Committer(client._cluster, attempts), client._keys, client._deadlocks)
+    process = os.getpid()
+    limiter = client._limiters.get(process) or client._limiters.setdefault(process, Limiter())
+    return Transaction(attempts, Committer(client._cluster, attempts), client._keys, client._deadlocks, limiter)
 
 
 def _run(client: Client | None, options: Options, function: Callable[[], Any]) -> Result[Any]:

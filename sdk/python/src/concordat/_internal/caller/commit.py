@@ -67,6 +67,10 @@ class Committer:
         self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
         return self._start.body.get("id_prefix", ""), self._start.body["index"]
 
+    def exhausted_since(self, moment: float) -> str:
+        """Describe the exhaustion if the cluster has answered any request with OVERLOADED since then, or return ""."""
+        return "the cluster reached one of its quotas" if self._cluster.overloaded_at >= moment else ""
+
     async def await_unused(self, id: str) -> None:
         """Return once an application-chosen id is known to be unused.
 

@@ -26,6 +26,7 @@ from ..wire.errors import (
     ClusterError,
     ConflictError,
     Error,
+    OverloadedError,
     RollbackOnlyError,
     RunTimeoutError,
     SecondCallError,
@@ -35,6 +36,7 @@ from ..wire.failure import Failure
 from ..wire.names import participant_of, random_name
 from ..wire.trace import Span
 from .commit import Committer
+from .limiter import SUBMITTED, Limiter, Permit
 from .lock_timeout import Deadlocks
 from .options import Outcome, Result
 from .run import Attempts, RetryError, Run, payload_branch
@@ -83,7 +85,9 @@ def _is_repeated_call(run: Run, failure: Failure) -> bool:
 class Transaction:
     """One invocation of a Client method, including all its retries."""
 
-    def __init__(self, attempts: Attempts, committer: Committer, keys: Sequence[str], deadlocks: Deadlocks) -> None:
+    def __init__(
+        self, attempts: Attempts, committer: Committer, keys: Sequence[str], deadlocks: Deadlocks, limiter: Limiter
+    ) -> None:
         """Set up the state that all runs share.
 
         ``attempts`` contains the options and the retry count, ``committer`` talks to the cluster, and ``keys`` are the
@@ -94,6 +98,7 @@ class Transaction:
         self._report = committer.report
         self._keys = keys
         self._deadlocks = deadlocks
+        self._limiter = limiter
         self._chosen_id = attempts.options.id
         # The context to restore after a run. A ``with`` block normally restores it, but an exception from a signal
         # handler can interrupt the block's cleanup and leave the thread inside a finished run.
@@ -101,6 +106,7 @@ class Transaction:
 
         self._repeated_calls = 0
         self._last_error: Error | None = None
+        self._run: Run | None = None  # the run that has the current permit
 
     def complete(self, step: Step[T]) -> T:
         """Execute the coroutine from ``run`` or ``submit`` on this thread, and report an interrupted commit.
@@ -156,7 +162,7 @@ class Transaction:
                 request.id,
             )
         branches = [payload_branch(participant, payload) for participant, payload in payloads.items()]
-        return await self._retry(functools.partial(self._committer.submit_payloads, branches))
+        return await self._retry(SUBMITTED, functools.partial(self._committer.submit_payloads, branches))
 
     async def run(self, function: Callable[[], Any]) -> Result[Any]:
         for check in preconditions:
@@ -165,7 +171,7 @@ class Transaction:
         span, failed = Span("concordat.transaction"), True
         with span.current():
             try:
-                result = await self._retry(functools.partial(self._run_once, function))
+                result = await self._retry(self._attempts.options.name, functools.partial(self._run_once, function))
                 failed = False
                 return result
             except BaseException as error:
@@ -176,18 +182,11 @@ class Transaction:
                 id, failure = self._report.last_id, report.get("failure", "")
                 span.end(failed, name=report["name"], id=id, retries=report["retries"], failure=failure)
 
-    async def _retry(self, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
+    async def _retry(self, name: str, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
         """Call ``once(id, since)`` until it stops raising RetryError, or no retries or time are left."""
         while True:
-            # Wait for a leader. ``since`` is the cluster's current log index, which the commit request must include.
-            with self._starting_run():
-                prefix, since = await self._committer.admit()
-            if self._chosen_id and not self._chosen_id.startswith(prefix):
-                raise ValueError(f"the id {self._chosen_id!r} must start with {prefix!r}, the prefix of this client")
-
-            id = self._chosen_id or prefix + random_name(20, string.ascii_lowercase + string.digits)
             try:
-                return await once(id, since)
+                return await self._attempt(name, once)
             except RetryError as retry:
                 error = self._last_error = retry.error
 
@@ -214,6 +213,47 @@ class Transaction:
             _extend_message(error, advice)
         raise error
 
+    async def _attempt(self, name: str, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
+        """Call ``once(id, since)`` within the name's concurrency limit."""
+        permit = await self._acquire_permit(name)
+        try:
+            # The leader may have failed during the wait for the permit. ``since`` is the cluster's current log index,
+            # which the commit request must include.
+            with self._starting_run():
+                prefix, since = await self._committer.admit()
+            if self._chosen_id and not self._chosen_id.startswith(prefix):
+                raise ValueError(f"the id {self._chosen_id!r} must start with {prefix!r}, the prefix of this client")
+
+            id = self._chosen_id or prefix + random_name(20, string.ascii_lowercase + string.digits)
+            result = await once(id, since)
+            permit.committed = True
+            return result
+        finally:
+            run, self._run = self._run, None
+            permit.exhausted = (run.exhausted_resource if run else "") or self._committer.exhausted_since(
+                permit.granted_at
+            )
+            self._limiter.release(permit)
+
+    async def _acquire_permit(self, name: str) -> Permit:
+        """Wait until the cluster has a leader and the concurrency limit allows another run."""
+        arrived = time.monotonic()
+        with self._starting_run():
+            await self._committer.admit()
+
+        now = time.monotonic()
+        max_wait = min(self._attempts.options.timeout, self._attempts.deadline - now) / 2
+        try:
+            return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, max_wait)
+        except OverloadedError as error:
+            if not self._last_error:
+                error.id = self._chosen_id
+                raise
+
+        # The function has already run, so this is not a rejection.
+        _extend_message(self._last_error, "it was not retried, because its concurrency limit was reached")
+        raise self._last_error
+
     @contextmanager
     def _starting_run(self) -> Iterator[None]:
         """Report the previous run's error if the deadline prevents a retry from starting.
@@ -234,7 +274,7 @@ class Transaction:
             with self._starting_run():
                 await self._committer.await_unused(id)
 
-        run = Run(self._attempts, self._keys, self._deadlocks, id, since)
+        run = self._run = Run(self._attempts, self._keys, self._deadlocks, id, since)
         self._report.last_id, self._report.is_logged = id, False
         self._report.last_calls = run.call_log
         value, raised = None, None

@@ -21,6 +21,7 @@ from ..cluster.nodes import Json
 from ..request.request import Request
 from ..runtime import Runtime
 from ..wire.errors import Error
+from ..wire.failure import EXHAUSTED
 from ..wire.names import milliseconds, random_name
 from ..wire.signing import TransactionHeader
 from .lock_timeout import Deadlocks, choose_lock_timeout
@@ -123,6 +124,14 @@ class Run(Request):
     def one_phase(self) -> OnePhaseOutcome | None:
         """The outcome, if the run has asked its database to commit in one phase."""
         return next((branch.one_phase for branch in self.branches), None)
+
+    @property
+    def exhausted_resource(self) -> str:
+        """A description of the resource that the run found exhausted, or "" if there was none."""
+        failure = self.state.failure
+        if failure and failure.conflict == EXHAUSTED:
+            return failure.message + (f" (at {failure.participant})" if failure.participant else "")
+        return "the caller's pool had no free connection for over a second" if self.state.slow_pool else ""
 
     async def _prepare(self) -> None:
         """Prepare as usual or, if the run qualifies, commit its only branch right away."""

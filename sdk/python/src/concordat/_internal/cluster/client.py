@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 import os
 import threading
 import time
@@ -55,6 +56,7 @@ class Cluster:
         # The time and the error of the last search that found no usable node.
         self._last_failed_search: tuple[float, TryError] | None = None
         self._unanswered: set[object] = set()  # one token for each unanswered Submit that is being resent
+        self.overloaded_at = -math.inf  # when a node last answered OVERLOADED
 
     def invalidate_status(self, failed: Node | None = None) -> None:
         """Invalidate the cached Status. The next search avoids the ``failed`` node if possible."""
@@ -134,7 +136,10 @@ class Cluster:
                     tries.unanswered |= last.unanswered
                     if last.unanswered and last.repeatable and tries.stop_runs:
                         self._unanswered.add(token)
-                if status and (last.repeatable or last.unanswered):
+                if last.details.get("reason") == "OVERLOADED":  # a search or a quick resend would add to the load
+                    self.overloaded_at = time.monotonic()
+                    backoff.skip_to_longest()
+                elif status and (last.repeatable or last.unanswered):
                     self.invalidate_status(status.node)
 
                 if not last.repeatable or not await backoff.pause():
@@ -154,7 +159,9 @@ class Cluster:
         """Send the request once, and wait until it completes or the failure detector abandons it."""
         process = os.getpid()  # the detector contains a lock, so it cannot be shared across a fork (see _find)
         detector = self._detectors.get(process) or self._detectors.setdefault(process, FailureDetector(self.nodes))
-        return detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
+        answer = detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
+        detector.succeeded()
+        return answer
 
     def _fresh(self) -> Status | None:
         """Return the cached Status, unless it is more than 10 s old or has been invalidated."""

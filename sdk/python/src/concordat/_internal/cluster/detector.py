@@ -12,6 +12,7 @@ others respond. The client can then resend it elsewhere.
 from __future__ import annotations
 
 import functools
+import math
 import threading
 import time
 from collections import Counter
@@ -24,6 +25,7 @@ from .nodes import Json, Node, Status, TryError, in_background
 
 _SLOW_AFTER = 0.5  # seconds before the detector starts to monitor a request
 _INTERVAL = 0.1  # seconds between probes of the same URL
+_BUSY_INTERVAL = 1  # the same, while other requests are succeeding
 _SILENT_AFTER = 10  # consecutive unanswered probes before a node counts as silent
 
 
@@ -38,6 +40,11 @@ class FailureDetector:
         self._waiting: dict[Future[str], Status] = {}
         self._unanswered: Counter[Node] = Counter()  # probes sent to each URL since its last response
         self._running = False
+        self._last_probe = self._last_success = -math.inf
+
+    def succeeded(self) -> None:
+        """Record that the cluster has answered a request."""
+        self._last_success = time.monotonic()
 
     def wait(self, status: Status, response: Future[Json]) -> Json:
         """Wait for the response to a request sent with ``status``. Raise TryError if it fails or is abandoned."""
@@ -66,27 +73,34 @@ class FailureDetector:
                 self._running = True
 
     def _run(self) -> None:
-        while self._begin_round():
-            # Do not wait for earlier probes. Behind a load balancer, one probe may hang on the dead machine while the
-            # next reaches a live node.
-            for node in self._nodes:
-                in_background(functools.partial(self._ask, node))
+        while self._continues():
+            # If other requests are succeeding, the cluster is probably just busy, and frequent probes would add load.
+            now = time.monotonic()
+            if now - self._last_success >= _SLOW_AFTER or now - self._last_probe >= _BUSY_INTERVAL:
+                self._last_probe = now
+                self._probe_all()
             time.sleep(_INTERVAL)
 
-    def _begin_round(self) -> bool:
-        """Count a new probe for each URL. If no request is waiting any more, stop the detector and return False."""
+    def _continues(self) -> bool:
+        """If no request is waiting any more, stop the detector and return False."""
         with self._mutex:
             self._running = bool(self._waiting)
             if not self._running:
                 self._unanswered.clear()
-                return False
+            return self._running
 
+    def _probe_all(self) -> None:
+        with self._mutex:
             for node in self._nodes:
                 self._unanswered[node] += 1
                 if self._unanswered[node] == _SILENT_AFTER:
                     # The idle connections may all lead to a dead machine, so make the next probe reconnect.
                     node.close()
-            return True
+
+        # Do not wait for earlier probes. Behind a load balancer, one probe may hang on the dead machine while the next
+        # reaches a live node.
+        for node in self._nodes:
+            in_background(functools.partial(self._ask, node))
 
     def _ask(self, node: Node) -> None:
         """Probe one node, and use its response to decide which slow requests to abandon."""

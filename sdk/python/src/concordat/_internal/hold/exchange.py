@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 from ..branch.state import RunState
 from ..runtime import Runtime, resolve
 from ..wire.errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
-from ..wire.failure import CONFLICT_KINDS, Failure, lost_hold
+from ..wire.failure import CONFLICT_KINDS, EXHAUSTED, Failure, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
 from ..wire.reason import printable
 from ..wire.response import ReceiptsHeader
@@ -207,7 +207,7 @@ class Exchange:
         """Back off after status 429. Raise UndeliverableError if the request cannot be resent in time."""
         if not self.repeatable or time.monotonic() >= give_up_at:
             message = f"the service is busy: it is stopping, or has no free thread for this transaction ({self.target})"
-            raise UndeliverableError(Failure(ConflictError, message))
+            raise UndeliverableError(Failure(ConflictError, message, None, EXHAUSTED))
         await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))
 
     def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:

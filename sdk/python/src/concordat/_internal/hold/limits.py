@@ -16,7 +16,7 @@ from ..branch.driver import Lease
 from ..branch.pool import Database
 from ..branch.state import RunState
 from ..wire.errors import ConflictError
-from ..wire.failure import LOCK_TIMEOUT, Failure
+from ..wire.failure import EXHAUSTED, Failure
 
 _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
 
@@ -95,7 +95,7 @@ def lease_for_hold(
         if not slot.done():
             state.check()
             message = f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or max_holds"
-            raise state.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
+            raise state.fail(Failure(ConflictError, message, None, EXHAUSTED))
         taken = lease(max(0.001, deadline - time.monotonic()))
     except BaseException:
         database.held_branches.leave(slot)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from ..context import OUTSIDE, Bound, context
+from ..context import ENCLOSED, OUTSIDE, Bound, context
 from ..wire.errors import JOB_ADVICE, Error, NoTransactionError
 from .request import Request
 from .serializable import INDEPENDENT_REFUSAL, PAYLOAD_REFUSAL
@@ -79,7 +79,7 @@ def outside() -> AbstractContextManager[None]:
     The block cannot see the transaction's uncommitted writes. If a background job needs those rows, start it from
     ``after_commit`` or use a job queue in the database. Only the job queue survives a crash.
     """
-    return Bound(OUTSIDE)
+    return Bound(OUTSIDE if context.get() in (None, OUTSIDE) else ENCLOSED)
 
 
 def independent() -> None:

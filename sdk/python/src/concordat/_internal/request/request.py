@@ -29,7 +29,7 @@ from ..branch.isolation import Isolation
 from ..branch.pool import Database
 from ..branch.prepare import prepare
 from ..branch.state import RunState
-from ..context import OUTSIDE, Bound
+from ..context import ENCLOSED, Bound
 from ..hold.hold import HeldWork, Hold
 from ..hold.limits import lease_for_hold
 from ..hold.pending import PendingCallback, run_callbacks
@@ -221,7 +221,7 @@ class Request:
         for decorate in callback_decorators:
             callback = decorate(callback)
 
-        with Bound(OUTSIDE):
+        with Bound(ENCLOSED):
             variables = copy_context()  # the application may keep its tenant in a context variable
         pending = PendingCallback(lambda: self.runtime.call_back(callback, variables), on_rollback)
         self._callbacks.append((pending, self.open_scopes.intersection(scopes)))

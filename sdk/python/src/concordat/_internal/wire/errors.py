@@ -25,9 +25,17 @@ class Error(Exception):
 class ConflictError(Error):
     """The transaction was rolled back because of a conflict, and may succeed if retried.
 
-    A conflict is a lock timeout, a deadlock or a serialization failure. It also occurs if a service loses the work that
-    it kept open between calls, or if the cluster refuses the transaction, for example after a database failover. The
-    caller receives this error once it has no retries left.
+    A conflict is a lock timeout, a deadlock, a serialization failure, or an exhausted resource such as a connection
+    pool. It also occurs if a service loses the work that it kept open between calls, or if the cluster refuses the
+    transaction, for example after a database failover. The caller receives this error once it cannot retry any more.
+    """
+
+
+class OverloadedError(Error):
+    """The function was never called, because too many transactions with its name are waiting for an exhausted resource.
+
+    A server should respond with status 503. This error does not say whether an earlier call has committed an id that
+    the application chose.
     """
 
 

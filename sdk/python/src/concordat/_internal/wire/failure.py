@@ -14,6 +14,7 @@ from .errors import ConflictError, Error, MissingReceiptError, RollbackOnlyError
 from .response import ReceiptsHeader
 
 LOCK_TIMEOUT: Final = "lock-timeout"
+EXHAUSTED: Final = "exhausted"
 
 # Advice for SecondCallError, which means that a run tried to open a second branch in the same database. If both calls
 # go to one service, the remedy is a hold, which keeps one branch open across the calls. Otherwise the application can
@@ -67,6 +68,7 @@ CONFLICT_KINDS: Final = {
     "deadlock": "DEADLOCK",
     "serialization": "SERIALIZATION_FAILURE",
     "lost-hold": "LOST_HOLD",
+    EXHAUSTED: "EXHAUSTED",
 }
 
 

@@ -22,7 +22,7 @@ from ...branch.statement import UNKNOWN
 from ...context import OUTSIDE, Bound
 from ...localtx.sqltext.sqltext import analyze
 from ...wire.errors import ConflictError
-from ...wire.failure import LOCK_TIMEOUT, Failure
+from ...wire.failure import EXHAUSTED, Failure
 from ..dbapi import Connection
 
 # A cheap pre-filter, because every statement outside a run is checked.
@@ -115,9 +115,7 @@ class FirstSession:
             wrapper._connect_within(request.state.connection_timeout)
         except PoolTimeoutError as error:
             message = "the pool had no free connection to copy this call's settings from"
-            raise request.state.fail(
-                Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)
-            ) from error.__cause__
+            raise request.state.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
 
         try:
             own = wrapper._session_changes

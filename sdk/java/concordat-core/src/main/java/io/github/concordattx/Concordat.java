@@ -241,12 +241,12 @@ public final class Concordat {
      * {@link #afterCommit} or from a database-backed job queue. Use the queue if the job must survive a crash.
      */
     public static <E extends Throwable> void outside(Action<E> work) throws E {
-        Context.run(Context.OUTSIDE, work);
+        Context.run(Context.forOutsideWork(), work);
     }
 
     /** Like {@link #outside}, for work that returns a value. */
     public static <T, E extends Throwable> T callOutside(Work<T, E> work) throws E {
-        return Context.call(Context.OUTSIDE, work);
+        return Context.call(Context.forOutsideWork(), work);
     }
 
     /**

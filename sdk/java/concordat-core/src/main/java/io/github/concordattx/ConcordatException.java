@@ -37,8 +37,8 @@ public abstract sealed class ConcordatException extends RuntimeException {
 
     /**
      * The run failed in a way that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost hold,
-     * or a refusal by the cluster, for example after a database failover. A caller sees this exception only when no
-     * retries remain.
+     * an exhausted resource such as a connection pool, or a refusal by the cluster, for example after a database
+     * failover. A caller sees this exception only when it cannot retry any more.
      */
     public static final class Conflict extends ConcordatException {
         private final String participant;
@@ -51,6 +51,17 @@ public abstract sealed class ConcordatException extends RuntimeException {
         /** Returns the participant that caused the cluster to refuse the run, or the empty string. */
         public String participant() {
             return participant;
+        }
+    }
+
+    /**
+     * The function was never called, because a resource is exhausted and too many transactions with the same name are
+     * waiting for it. A server should respond with status 503. This exception does not say whether an earlier call has
+     * committed an id that the application chose.
+     */
+    public static final class Overloaded extends ConcordatException {
+        public Overloaded(String id, String message) {
+            super(id, message, null);
         }
     }
 

@@ -337,14 +337,18 @@ public final class Branch {
             acquireHoldPermit(permits, wait);
         }
 
+        long waitingSince = Timers.now();
         Connection connection = null;
         try {
             connection = Timers.within(wait, pool::acquire);
             attach(connection, false);
         } catch (TimeoutException e) {
             run.check();
-            throw run.fail(Failure.lockTimeout("the pool had no free connection for " + wait + " ms", e));
+            throw run.fail(Failure.exhausted("the pool had no free connection for " + wait + " ms", e));
         } finally {
+            if (Timers.now() - waitingSince > 1000) {
+                run.markSlowPool();
+            }
             if (dialect == null) {
                 releaseHoldPermit();
                 if (connection != null) {
@@ -378,7 +382,7 @@ public final class Branch {
         try {
             if (!free.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
                 run.check();
-                throw run.fail(Failure.lockTimeout(
+                throw run.fail(Failure.exhausted(
                         "the pool was at its max holds limit for " + wait + " ms. Raise the pool's size or max holds",
                         null));
             }

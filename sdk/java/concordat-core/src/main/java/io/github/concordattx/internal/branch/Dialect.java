@@ -446,7 +446,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         }
 
         if (sqlState.equals("53200")) { // The server has reached max_prepared_transactions.
-            return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
+            return Failure.exhausted(message, e);
         } else if (sqlState.equals("YC001") && secondCall.find()) {
             // The run has tried to begin a second branch in this database. A service can usually avoid this by using a
             // hold. A caller needs different advice, because it cannot share a branch that a service is holding.

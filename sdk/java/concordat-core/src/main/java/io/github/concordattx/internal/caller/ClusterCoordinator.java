@@ -56,6 +56,18 @@ public final class ClusterCoordinator implements Coordinator {
     @Override
     public Result<Map<String, String>> submit(Options options, Map<String, String> payloads) {
         long deadline = Timers.now() + options.deadline();
+        Limiter.Permit permit = retry.acquirePermit(Limiter.SUBMITTED, options, deadline);
+        try {
+            Result<Map<String, String>> result = submitOnce(options, payloads, deadline);
+            permit.committed = true;
+            return result;
+        } finally {
+            permit.exhausted = cluster.exhaustedSince(permit.grantedAt);
+            permit.close();
+        }
+    }
+
+    private Result<Map<String, String>> submitOnce(Options options, Map<String, String> payloads, long deadline) {
         ClusterClient.Status status = cluster.status(options.id(), deadline, false);
         String id = options.idFor(status);
 

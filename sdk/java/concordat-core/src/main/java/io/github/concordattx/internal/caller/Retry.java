@@ -36,6 +36,7 @@ final class Retry {
     private final ClusterClient cluster;
     private final Keys keys;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
+    private final Limiter limiter = new Limiter();
     /** The warnings already logged, keyed by transaction name and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
@@ -56,14 +57,16 @@ final class Retry {
         ConcordatException last = null;
 
         for (int retries = 0; ; retries++) {
-            // Find the leader before doing any work, so that the run takes no locks while the cluster is unable to
-            // commit it.
-            ClusterClient.Status status;
-            String id;
+            Admitted admitted;
             try {
-                status = cluster.status(options.id(), deadline, true);
-                id = options.idFor(status);
-                checkFree(options.id(), deadline);
+                admitted = admit(options, deadline);
+            } catch (ConcordatException.Overloaded e) {
+                if (last == null) {
+                    throw e;
+                }
+                // The function has already run, so this is not a rejection.
+                last.setNote("It was not retried, because its concurrency limit was reached");
+                throw last;
             } catch (ConcordatException.ClusterError e) {
                 // Near the deadline, this error may only mean that too little time was left to reach the cluster. In
                 // that case, throw the previous run's error, which is the underlying cause.
@@ -74,6 +77,10 @@ final class Retry {
                 last.addSuppressed(e);
                 throw last;
             }
+
+            Limiter.Permit permit = admitted.permit();
+            ClusterClient.Status status = admitted.status();
+            String id = admitted.id();
 
             // Each run starts with fresh state, and with a timeout that does not extend past the deadline.
             boolean mayRetry = retries < maxRetries;
@@ -87,7 +94,9 @@ final class Retry {
 
             report.runBegins(id, status, request.calls);
             try {
-                return new Run(cluster, status, request, report, options, deadline).execute(function);
+                Result<T> result = new Run(cluster, status, request, report, options, deadline).execute(function);
+                permit.committed = true;
+                return result;
             } catch (Run.Failed failed) {
                 report.runFailed(request, failed.exception);
                 if (failed.exception instanceof ConcordatException.UnknownOutcome) {
@@ -105,6 +114,10 @@ final class Retry {
                 if (!failed.retryable || keepsCallingTwice) {
                     throw last;
                 }
+            } finally {
+                String resource = request.run.exhaustedResource();
+                permit.exhausted = resource != null ? resource : cluster.exhaustedSince(permit.grantedAt);
+                permit.close();
             }
 
             // The failure is transient. A lock timeout suggests a deadlock across databases, so later runs may be given
@@ -132,6 +145,33 @@ final class Retry {
             }
             throw last;
         }
+    }
+
+    /** What a run needs in order to begin. */
+    private record Admitted(Limiter.Permit permit, ClusterClient.Status status, String id) {}
+
+    /** Waits for a leader and a permit, so that the run takes no locks while it has little chance to commit. */
+    private Admitted admit(Options options, long deadline) {
+        Limiter.Permit permit = acquirePermit(options.name(), options, deadline);
+        try {
+            // The leader may have failed during the wait for the permit.
+            ClusterClient.Status status = cluster.status(options.id(), deadline, true);
+            String id = options.idFor(status);
+            checkFree(options.id(), deadline);
+            return new Admitted(permit, status, id);
+        } catch (RuntimeException | Error e) {
+            permit.close();
+            throw e;
+        }
+    }
+
+    /** Waits until the cluster has a leader and the name's concurrency limit allows another run. */
+    Limiter.Permit acquirePermit(String name, Options options, long deadline) {
+        long arrived = Timers.now();
+        cluster.status(options.id(), deadline, !name.equals(Limiter.SUBMITTED));
+
+        long now = Timers.now();
+        return limiter.acquire(name, options.id(), now - arrived, Math.min(options.timeout(), deadline - now) / 2);
     }
 
     private void warnOnce(String id, String name, String remark) {

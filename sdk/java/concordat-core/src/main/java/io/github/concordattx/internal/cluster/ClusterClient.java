@@ -249,6 +249,9 @@ public final class ClusterClient {
     /** The node at which a try last failed, or -1. The next discovery avoids this node. */
     private volatile int failedNode = -1;
 
+    /** When a node last answered OVERLOADED. */
+    private volatile long overloadedAt = Long.MIN_VALUE;
+
     public ClusterClient(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
         this.nodes = nodes;
         this.credentialsPath = credentialsPath;
@@ -516,6 +519,7 @@ public final class ClusterClient {
                 boolean undecided =
                         message.path.equals(SUBMIT) && reply.status == 200 && reply.outcome() == Outcome.UNDECIDED;
                 if (reply.status == 200 && !undecided) {
+                    detector.succeeded();
                     return tries;
                 }
 
@@ -527,7 +531,10 @@ public final class ClusterClient {
                 }
 
                 boolean leaderMayHaveChanged = !reply.rejected() || reply.action() != NextAction.FAIL;
-                if (leaderMayHaveChanged) {
+                if (reply.reason().equals("OVERLOADED")) { // A discovery or a quick resend would add to the load.
+                    overloadedAt = Timers.now();
+                    pause = MAX_PAUSE;
+                } else if (leaderMayHaveChanged) {
                     forget(target);
                 }
 
@@ -549,6 +556,11 @@ public final class ClusterClient {
         } finally {
             unansweredSubmits.addAndGet(blocksRuns && tries.unanswered ? -1 : 0);
         }
+    }
+
+    /** Describes the exhaustion if the cluster has answered any request with OVERLOADED since a time, or returns null. */
+    public String exhaustedSince(long time) {
+        return overloadedAt >= time ? "the cluster reached one of its quotas" : null;
     }
 
     private Reply tryOnce(int node, String cluster, Message message, long timeout, Timers.Alarm alarm) {

@@ -19,6 +19,8 @@ final class FailureDetector {
     private static final long SLOW_AFTER = 500;
     /** The interval between probes of each configured node URL, in milliseconds. */
     private static final long INTERVAL = 100;
+    /** The interval while other requests are succeeding. */
+    private static final long BUSY_INTERVAL = 1000;
     /** The number of consecutive unanswered probes after which a URL counts as unresponsive. */
     private static final int SILENT_AFTER = 10;
 
@@ -30,6 +32,9 @@ final class FailureDetector {
 
     /** Whether a round of probes is scheduled. */
     private boolean running;
+
+    private long lastProbe = Timers.now() - BUSY_INTERVAL;
+    private volatile long lastSuccess = Timers.now() - SLOW_AFTER;
 
     FailureDetector(ClusterClient cluster, int nodes) {
         this.cluster = cluster;
@@ -69,6 +74,11 @@ final class FailureDetector {
         return watch;
     }
 
+    /** Records that the cluster has answered a request. */
+    void succeeded() {
+        lastSuccess = Timers.now();
+    }
+
     /** Marks a request as slow, and starts probing if necessary. */
     private synchronized void join(Watch watch) {
         if (watch.closed) {
@@ -98,6 +108,14 @@ final class FailureDetector {
         }
 
         Timers.after(INTERVAL, this::probeAll);
+
+        // If other requests are succeeding, the cluster is probably just busy, and frequent probes would add load.
+        long now = Timers.now();
+        if (now - lastSuccess < SLOW_AFTER && now - lastProbe < BUSY_INTERVAL) {
+            return;
+        }
+
+        lastProbe = now;
         for (int i = 0; i < unanswered.length; i++) {
             int node = i;
             if (++unanswered[node] == SILENT_AFTER) {

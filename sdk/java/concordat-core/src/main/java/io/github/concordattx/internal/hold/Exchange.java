@@ -303,8 +303,7 @@ public final class Exchange<R> {
     /** Backs off exponentially after a busy answer, or throws if the service has been busy for too long. */
     private void afterBusy() throws IOException, NotAccepted {
         if (Timers.now() >= busyDeadline) {
-            throw new NotAccepted(Failure.conflict(
-                    Failure.Kind.OTHER_CONFLICT,
+            throw new NotAccepted(Failure.exhausted(
                     "the service is busy: it is stopping, or has no free thread for this transaction (" + target + ")",
                     null));
         }

@@ -331,7 +331,7 @@ public final class Call {
     private record OutsideTransport<R>(Transport<R> client) implements Transport<R> {
         @Override
         public Transport.Response<R> send(Message message) throws IOException {
-            return Context.call(Context.OUTSIDE, () -> client.send(message));
+            return Context.call(Context.ENCLOSED, () -> client.send(message));
         }
 
         @Override

@@ -20,13 +20,15 @@ import java.util.Map;
  *     outside the transaction
  * @param parents the threads that passed the request on to this thread. Each is mapped to the position of its hand-over
  *     in the request's history
+ * @param enclosed whether this is outside work that a request has started, or one of a request's callbacks
  */
-public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
-    public static final Context OUTSIDE = new Context(null, false, Map.of());
+public record Context(Request request, boolean joined, Map<Thread, Integer> parents, boolean enclosed) {
+    static final Context ENCLOSED = new Context(null, false, Map.of(), true);
+    private static final Context OUTSIDE = new Context(null, false, Map.of(), false);
     private static final ThreadLocal<Context> CURRENT = new ThreadLocal<>();
 
     public static Context of(Request request) {
-        return new Context(request, true, Map.of());
+        return new Context(request, true, Map.of(), false);
     }
 
     /** Returns the context for a task that this thread hands to another thread, or null if there is no context. */
@@ -38,7 +40,8 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
 
         // Add the hand-over to the request's history. The new entry's origins field lists this thread and its parents,
         // which together become the task's parents.
-        return new Context(context.request, context.joined && takesPart, context.request.effects.begin().origins);
+        return new Context(
+                context.request, context.joined && takesPart, context.request.effects.begin().origins, false);
     }
 
     public static Context current() {
@@ -61,7 +64,17 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
     }
 
     public static boolean isOutside() {
-        return OUTSIDE.equals(CURRENT.get());
+        return OUTSIDE.equals(CURRENT.get()) || isEnclosed();
+    }
+
+    public static boolean isEnclosed() {
+        return ENCLOSED.equals(CURRENT.get());
+    }
+
+    /** Returns the context for outside work that this thread starts. */
+    public static Context forOutsideWork() {
+        Context context = CURRENT.get();
+        return context == null || context.equals(OUTSIDE) ? OUTSIDE : ENCLOSED;
     }
 
     /** Sets the thread's context, and returns the one to restore. */

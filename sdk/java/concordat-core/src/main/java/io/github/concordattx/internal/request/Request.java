@@ -371,7 +371,7 @@ public final class Request {
     void runCallbacks(List<Consumer<Outcome>> callbacks, Outcome outcome) {
         for (Consumer<Outcome> callback : callbacks) {
             try {
-                Context.run(Context.OUTSIDE, () -> callback.accept(outcome));
+                Context.run(Context.ENCLOSED, () -> callback.accept(outcome));
             } catch (Exception e) { // Kotlin code can throw checked exceptions without declaring them.
                 Log.LOG.log(
                         Level.ERROR, "transaction " + run.id + ": a callback failed after the outcome " + outcome, e);

@@ -25,6 +25,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         DEADLOCK("conflict deadlock", 0),
         SERIALIZATION_FAILURE("conflict serialization", 0),
         LOST_HOLD("conflict lost-hold", 0),
+        EXHAUSTED("conflict exhausted", 0),
         LOCK_TIMEOUT("conflict lock-timeout", 1),
         /** The run used one database in two separate database transactions. */
         SECOND_CALL("second-call", 2),
@@ -67,6 +68,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
             case DEADLOCK -> "a branch was involved in a deadlock";
             case SERIALIZATION_FAILURE -> "a branch had a serialization failure";
             case LOST_HOLD -> "a service lost its hold on the transaction's earlier calls";
+            case EXHAUSTED -> "a resource was exhausted";
             case LOCK_TIMEOUT -> "a branch waited longer than its lock timeout, perhaps in a deadlock across databases";
             default -> "the transaction had a conflict";
         };
@@ -75,6 +77,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
     public static Failure lockTimeout(String message, Throwable cause) {
         return conflict(Kind.LOCK_TIMEOUT, message, cause);
+    }
+
+    public static Failure exhausted(String message, Throwable cause) {
+        return conflict(Kind.EXHAUSTED, message, cause);
     }
 
     public static Failure lostHold(String message, Throwable cause) {

@@ -56,6 +56,8 @@ public final class RunState {
      * console attributes a rollback to the outage rather than to the application. It does not affect the outcome.
      */
     private volatile boolean unavailable;
+    /** Whether the request waited long for a connection, whether or not it got one. */
+    private volatile boolean slowPool;
     /** Logs a warning, at most once per route or transaction name. */
     private volatile Consumer<String> warnings = remark -> {};
 
@@ -101,6 +103,19 @@ public final class RunState {
 
     public void markUnavailable() {
         unavailable = true;
+    }
+
+    public void markSlowPool() {
+        slowPool = true;
+    }
+
+    /** Describes the resource that the request found exhausted, or returns null if there was none. */
+    public String exhaustedResource() {
+        Failure found = failure();
+        if (found != null && found.kind() == Failure.Kind.EXHAUSTED) {
+            return found.message() + (found.participant().isEmpty() ? "" : " (at " + found.participant() + ")");
+        }
+        return slowPool ? "the caller's pool had no free connection for over a second" : null;
     }
 
     public void sendWarningsTo(Consumer<String> log) {

@@ -1,0 +1,200 @@
+// The concurrency limits of a client's transaction names (L18). All times are in milliseconds.
+//
+// A run that finds a connection pool exhausted is rolled back and retried, which adds load to a system that already has
+// too much. Once that happens, the client limits the number of concurrent runs with that name, so that the excess waits
+// before it takes any locks. See docs/design/libraries/caller.md for the reasons behind each adjustment of the limit.
+
+import { isEnclosed } from "../support/storage.js";
+import { race, within } from "../support/time.js";
+import { ConcordatError } from "../wire/errors.js";
+
+/** The name that all submitted transactions share. */
+export const SUBMITTED = "(submitted)";
+/** Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. */
+const SUBMITTED_LIMIT = 256;
+
+const MIN_LIMIT = 4;
+/** The increase for each commit while the resource is congested. */
+const PROBE_INCREMENT = 0.05;
+/** Commits that take this much longer than the fastest one are slow. */
+const QUEUING_DELAY = 250;
+/** Commits that take this long are always slow. */
+const SLOW_COMMIT = 1000;
+/** How long fast commits count as evidence against congestion. */
+const FAST_FOR = 2000;
+/** How long the limit grows slowly after a decrease. */
+const CONGESTED_FOR = 5000;
+/** The limit doubles if no run ends for this long. */
+const STALL_TIMEOUT = 1000;
+/** The time without waiting runs after which the warning is repeated. */
+const WARNING_GAP = 60_000;
+/** Waiting this long for the cluster counts as exhaustion. */
+const SLOW_CLUSTER = 2000;
+
+/** Allows one run to execute. The run records its result in the permit before releasing it. */
+export interface Permit {
+  readonly limit: Limit;
+  grantedAt: number;
+  committed?: boolean;
+  /** Describes the resource that the run found exhausted, if any. */
+  exhausted?: string;
+}
+
+interface AcquireOptions {
+  id?: string;
+  /** How long the run has waited for the leader. */
+  leaderWait: number;
+  maxWait: number;
+  signal?: AbortSignal;
+}
+
+export class Limiter {
+  /** Contains only the names that have a run in progress. */
+  readonly #limits = new Map<string, Limit>();
+  #quietUntil = 0;
+
+  /** Resolves to a permit. Rejects with `overloaded` after `maxWait`, or with the signal's reason. */
+  async acquire(name: string, { id, leaderWait, maxWait, signal }: AcquireOptions): Promise<Permit> {
+    const limit = this.#limits.get(name) ?? new Limit(name);
+    this.#limits.set(name, limit);
+
+    // The runs that arrived during an outage must not all begin at once.
+    if (leaderWait > SLOW_CLUSTER) limit.decrease(MIN_LIMIT, "the cluster had no responsive leader");
+
+    // A transaction inside another one must not wait, because the outer one holds locks, and perhaps the last permit.
+    const permit = { limit, grantedAt: 0 };
+    if (limit.hasRoom || isEnclosed()) {
+      limit.grant(permit);
+      return permit;
+    }
+
+    this.#warnIfStarting(limit);
+    const granted = new Promise<void>((resolve) => limit.waiting.set(permit, resolve));
+    const stallCheck = setInterval(() => limit.doubleIfStalled(), STALL_TIMEOUT);
+    try {
+      await within(maxWait, signal, (signal) => race(granted, signal));
+      return permit;
+    } catch {
+      this.release(permit);
+      signal?.throwIfAborted();
+      const message =
+        "the transaction was not started, because its concurrency limit was reached; try again later. " +
+        `The exhausted resource: ${limit.resource}`;
+      throw new ConcordatError("overloaded", message, { id });
+    } finally {
+      clearInterval(stallCheck);
+    }
+  }
+
+  #warnIfStarting({ name, resource }: Limit): void {
+    if (performance.now() > this.#quietUntil) {
+      process.emitWarning(
+        `limiting the concurrency of the transaction ${name}, because a resource was exhausted: ${resource}; see ` +
+          "docs/operate/runbook.md#overload",
+        "ConcordatWarning",
+      );
+    }
+    this.#quietUntil = performance.now() + WARNING_GAP;
+  }
+
+  /** Adjusts the limit to the result of the permit's run, and lets waiting runs begin. */
+  release(permit: Permit): void {
+    const { limit } = permit;
+    if (limit.waiting.delete(permit)) return;
+
+    limit.adjust(permit, performance.now());
+    limit.running--;
+    limit.grantWaiting();
+    if (limit.running === 0) this.#limits.delete(limit.name);
+  }
+}
+
+/** The state of one transaction name. */
+class Limit {
+  running = 0;
+  /** The function that resumes each waiting run, oldest first. */
+  readonly waiting = new Map<Permit, () => void>();
+  /** Describes the exhaustion behind the last decrease. */
+  resource = "the connections to the cluster";
+
+  readonly #initial: number;
+  #value: number;
+  #fastestCommit = Number.POSITIVE_INFINITY;
+  #averageCommit?: number;
+  #fastUntil = 0;
+  #congestedUntil = 0;
+  #stallsAt = 0;
+
+  constructor(readonly name: string) {
+    this.#initial = name === SUBMITTED ? SUBMITTED_LIMIT : Number.POSITIVE_INFINITY;
+    this.#value = this.#initial;
+  }
+
+  get hasRoom(): boolean {
+    return this.running + 1 <= this.#value;
+  }
+
+  grant(permit: Permit): void {
+    this.running++;
+    permit.grantedAt = performance.now();
+  }
+
+  grantWaiting(): void {
+    for (const [permit, resume] of this.waiting) {
+      if (!this.hasRoom) return;
+      this.waiting.delete(permit);
+      this.grant(permit);
+      resume();
+    }
+  }
+
+  /** Changes the limit at the end of the permit's run, which still counts as running. */
+  adjust(permit: Permit, now: number): void {
+    this.#stallsAt = now + STALL_TIMEOUT;
+    const took = now - permit.grantedAt;
+    if (permit.committed) {
+      this.#recordCommit(took, now);
+    } else if (this.name === SUBMITTED && took > SLOW_CLUSTER) {
+      permit.exhausted = "the cluster or a participant did not answer in time";
+    }
+
+    const commitsAreFast = now < this.#fastUntil;
+    if (permit.exhausted) {
+      // Fast commits show that the other runs are not queuing for this resource. It may be the pool of a single tenant.
+      if (!commitsAreFast) this.decrease(Math.min(this.#value, this.running) - 1, permit.exhausted);
+    } else if (this.#value >= this.#initial) {
+      if (commitsAreFast && this.waiting.size > 0) this.#value++;
+    } else if (commitsAreFast || now > this.#congestedUntil) {
+      this.#value++;
+    } else if (permit.committed) {
+      this.#value += PROBE_INCREMENT;
+    }
+  }
+
+  decrease(to: number, resource: string): void {
+    this.#value = Math.max(MIN_LIMIT, to);
+    this.#congestedUntil = performance.now() + CONGESTED_FOR;
+    this.resource = resource;
+  }
+
+  /** Updates the moving average of the time that a successful run takes, and decides whether that is fast. */
+  #recordCommit(took: number, now: number): void {
+    this.#averageCommit ??= took;
+    this.#averageCommit += (took - this.#averageCommit) / 8;
+    this.#fastestCommit = Math.min(this.#fastestCommit, took);
+
+    const isFast = this.#averageCommit < Math.min(this.#fastestCommit + QUEUING_DELAY, SLOW_COMMIT);
+    this.#fastUntil = isFast ? now + FAST_FOR : now;
+  }
+
+  /**
+   * Admits more runs if those in progress are stuck. They may be waiting for a hung service, or for something that a
+   * waiting caller holds.
+   */
+  doubleIfStalled(): void {
+    if (performance.now() < this.#stallsAt) return;
+    this.#stallsAt = performance.now() + STALL_TIMEOUT;
+    this.#value = Math.max(this.#value, Math.min(2 * this.#value, this.#initial));
+    this.grantWaiting();
+  }
+}
