@@ -2,6 +2,7 @@ package mysql
 
 import (
 	"context"
+	"database/sql"
 	"database/sql/driver"
 	"time"
 
@@ -107,6 +108,26 @@ func (p *poolConnector) attempt(result chan<- attempt, left <-chan struct{}) {
 	case <-lifetime.Done():
 	}
 	_ = c.Close()
+}
+
+var _ sqldb.Warmer = (*manager)(nil)
+
+// KeepWarm implements sqldb.Warmer. A submitted branch always gets a new connection (I5), so there is none to keep for it.
+func (m *manager) KeepWarm(ctx context.Context) {
+	pingIdle(ctx, m.control, sqlbranch.WarmControlSessions)
+	pingIdle(ctx, m.poller, pollConnections)
+}
+
+// pingIdle pings up to n idle connections, so that neither the pool nor the server closes them.
+func pingIdle(ctx context.Context, db *sql.DB, n int) {
+	for i := 0; i < n && db.Stats().Idle > 0; i++ {
+		c, err := db.Conn(ctx)
+		if err != nil {
+			return
+		}
+		defer c.Close()
+		_ = c.PingContext(ctx) // the pool drops a connection that fails
+	}
 }
 
 var _ sqldb.ConnectionLimiter = (*manager)(nil)

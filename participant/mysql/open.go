@@ -62,7 +62,8 @@ type Options struct {
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	MaxBranches int
 	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least
-	// 10. The default is MaxBranches + 19, or 21 without a Work. Unused connections close within 5 s.
+	// 10. The default is MaxBranches + 19, or 21 without a Work. Unused connections close within 5 s, except for up
+	// to three, which stay open for five minutes after a branch.
 	MaxConnections int
 	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
 	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the

@@ -44,7 +44,8 @@ type Options struct {
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	MaxBranches int
 	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least
-	// 6. The default is MaxBranches + 18, or 20 without a Work. Unused connections close within 20 s.
+	// 6. The default is MaxBranches + 18, or 20 without a Work. Unused connections close within 20 s, except for up
+	// to four, which stay open for five minutes after a branch.
 	MaxConnections int
 	// Logger receives warnings about the database. The default is slog.Default().
 	Logger *slog.Logger

@@ -19,15 +19,9 @@ import (
 // A standby of a busy database therefore keeps a session open in each pool, and callers queue for the open sessions while
 // the pool grows. The options of pgxpool offer neither: MinConns would also apply to an idle database.
 
-const (
-	// warmEvery is how often a standby uses its sessions. It is shorter than maxUnused, and longer than the second after
-	// which pgxpool tests a connection.
-	warmEvery = 2 * time.Second
-
-	// growEvery is how often the pools of a store open another session while the open ones are serving the queue. Logins
-	// slow those down, so unlimited growth would make the queue longer, and cause still more logins.
-	growEvery = 100 * time.Millisecond
-)
+// growEvery is how often the pools of a store open another session while the open ones are serving the queue. Logins
+// slow those down, so unlimited growth would make the queue longer, and cause still more logins.
+const growEvery = 100 * time.Millisecond
 
 // pool is a pgxpool.Pool that causes no connection storm. Get its connections with store.acquire.
 type pool struct {
@@ -120,25 +114,32 @@ func (s *store) acquire(ctx context.Context, p *pool) (pooledConn, error) {
 
 var _ sqldb.Warmer = (*store)(nil)
 
-// KeepWarm implements sqldb.Warmer. The agent's background loops keep the control pool warm.
+// KeepWarm implements sqldb.Warmer.
 func (s *store) KeepWarm(ctx context.Context) {
-	if time.Since(s.warmed) < warmEvery {
-		return
-	}
-	s.warmed = time.Now()
+	s.touch(ctx, s.control, min(sqlbranch.WarmControlSessions, s.control.Stat().IdleConns()))
 
-	ctx, cancel := context.WithTimeout(ctx, cleanTimeout)
-	defer cancel()
 	pools := []*pool{s.settlers}
 	if !s.refusesPayloads {
 		pools = append(pools, s.work)
 	}
 	for _, p := range pools {
-		if slowLogin := p.Stat().ConstructingConns() > 0; slowLogin {
+		stat := p.Stat()
+		if slowLogin := stat.ConstructingConns() > 0; slowLogin {
 			return
 		}
-		if conn, err := s.acquire(ctx, p); err == nil {
-			conn.Release()
+		if stat.AcquiredConns() == 0 {
+			s.touch(ctx, p, 1)
 		}
+	}
+}
+
+// touch acquires n sessions of p and releases them, so that they count as used.
+func (s *store) touch(ctx context.Context, p *pool, n int32) {
+	for range n {
+		conn, err := s.acquire(ctx, p)
+		if err != nil {
+			return
+		}
+		defer conn.Release()
 	}
 }

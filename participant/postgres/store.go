@@ -40,7 +40,6 @@ type store struct {
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
 
 	growth *rate.Limiter // see growEvery
-	warmed time.Time     // when KeepWarm, which alone uses this field, has last used the sessions
 
 	// The result and the time of the last search of EndExpired, which alone uses them.
 	deadlines map[runningBranch]time.Time

@@ -2282,6 +2282,7 @@ type DescribeRequest struct {
 	// The leader uses another endpoint of this database, and repeats this at least every 4 s. A participant may ignore it.
 	Standby bool `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
 	// The leader has called this participant about a branch in the last 2 s, at any endpoint. A participant may ignore it.
+	// A standby is not told of a single quick transaction.
 	Busy          bool `protobuf:"varint,20,opt,name=busy,proto3" json:"busy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

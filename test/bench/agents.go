@@ -58,7 +58,7 @@ func agents(ctx context.Context, b *bench) {
 		}
 	}
 
-	// An agent closes connections that have been idle for 8 seconds, and reopens them gradually. If all four systems took
+	// An agent closes most connections after 8 idle seconds, and reopens them gradually. If all four systems took
 	// turns, each would be idle for that long, and its next round would mostly measure logins.
 	for _, pair := range pairs {
 		for _, r := range pair {

@@ -5,17 +5,39 @@ package databases
 import (
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
-// After their last transaction, the agents slow down again and close the connections that they have opened.
+// For warmFor after a transaction, the agent in use keeps the sessions for the next one.
+const warmFor = 5 * time.Minute
+
+var whileWarm = cost{requestsPerSecond: 7, connections: 6}
+
+// After a burst, the agents slow down and close most connections. The next transaction needs no login. Some minutes
+// later, they close the rest.
 func TestNodesReturnToIdle(t *testing.T) {
 	h := startHosting(t)
 	for range 20 {
 		h.commitBothKinds()
 	}
-	h.awaitIdle()
+	h.awaitIdle(whileWarm)
+
+	time.Sleep(20 * time.Second) // paces the transactions; the pools close all unused sessions in this time
+	h.setConnectTime(time.Hour, h.Nodes...)
+	h.commit(h.prepare(receipt.MaxTimeout))
+	if r := h.submit(h.Client, "sparse", sqlBranch(pg, marking(pg, "sparse"))).wait(t); r.GetOutcome() != pb.Outcome_COMMIT {
+		t.Errorf("want COMMIT, got %v", r)
+	}
+	h.setConnectTime(0, h.Nodes...)
+
+	if *sparseRounds > 0 { // too long for each of the soak's parts that run this package
+		time.Sleep(warmFor) // paces the test
+		h.awaitIdle(whileIdle)
+	}
 }
 
 // Separate agents cost no more than those inside the nodes.
@@ -36,7 +58,7 @@ func TestSeparateAgentsLeaveIdleDatabasesAlone(t *testing.T) {
 		}
 	}
 	h.awaitAll()
-	h.awaitIdle()
+	h.awaitIdle(whileIdle)
 	h.commitBothKinds()
-	h.awaitIdle()
+	h.awaitIdle(whileWarm)
 }

@@ -10,11 +10,13 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// What the three agents of an idle database may cost it together.
-const (
-	requestsPerIdleSecond = 5.5
-	connectionsWhileIdle  = 4
-)
+// cost is what the three agents of a database may cost it together.
+type cost struct {
+	requestsPerSecond float64
+	connections       int64
+}
+
+var whileIdle = cost{requestsPerSecond: 5.5, connections: 4}
 
 // traffic returns the requests that all nodes have sent to a database so far, and the connections that are open.
 func (h *hosting) traffic(kind string) (requests, connections int64) {
@@ -35,7 +37,7 @@ func (h *hosting) writes() string {
 }
 
 // awaitIdle waits for a period in which both databases are left nearly alone.
-func (h *hosting) awaitIdle() {
+func (h *hosting) awaitIdle(limit cost) {
 	h.T.Helper()
 	const period = 6 * time.Second // longer than that of any loop
 	eventually.NoError(h.T, func() error {
@@ -52,7 +54,7 @@ func (h *hosting) awaitIdle() {
 			rate := float64(requests-before[kind]) / time.Since(start).Seconds()
 			seen := fmt.Sprintf("%s: %.1f requests a second, %d connections", kind, rate, connections)
 			h.T.Log(seen)
-			if rate > requestsPerIdleSecond || connections > connectionsWhileIdle {
+			if rate > limit.requestsPerSecond || connections > limit.connections {
 				return fmt.Errorf("not idle: %s", seen)
 			}
 		}
@@ -93,7 +95,7 @@ func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
 	h.StartAll()
 	h.awaitAll()
 	h.awaitBinding()
-	h.awaitIdle()
+	h.awaitIdle(whileIdle)
 
 	h.prepare(3 * time.Second) // never submitted, so the leader calls no agent
 	h.nothingPrepared(cluster.Patience)

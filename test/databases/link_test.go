@@ -31,6 +31,7 @@ type link struct {
 	// moves counts how often the address has moved. Earlier connections stay open, and silent.
 	moves atomic.Int64
 
+	accepted atomic.Int64 // connections so far
 	open     atomic.Int64 // connections
 	requests atomic.Int64 // packets to the server, each of which has at least one statement or a part of a login
 }
@@ -50,6 +51,7 @@ func newLink(t testing.TB, server string) *link {
 			if err != nil {
 				return
 			}
+			l.accepted.Add(1)
 			go l.serve(in, server)
 		}
 	}()

@@ -105,6 +105,15 @@ func (h *hosting) setLinks(state int32, nodes ...*localcluster.Node) {
 	}
 }
 
+// setConnectTime delays the nodes' new connections. The open ones keep working.
+func (h *hosting) setConnectTime(d time.Duration, nodes ...*localcluster.Node) {
+	for _, n := range nodes {
+		for _, l := range h.links[n] {
+			l.connectTime.Store(int64(d))
+		}
+	}
+}
+
 // awaitEndpoints waits until a database has so many endpoints, of which so many are healthy.
 func (h *hosting) awaitEndpoints(kind string, registered, healthy int) {
 	h.T.Helper()
@@ -290,11 +299,7 @@ func TestNewLeaderUsesOpenSessions(t *testing.T) {
 	})
 	prepared := h.prepare(receipt.MaxTimeout)
 
-	for _, links := range h.links {
-		for _, l := range links {
-			l.connectTime.Store(int64(time.Hour))
-		}
-	}
+	h.setConnectTime(time.Hour, h.Nodes...)
 	h.Kill(h.MustLead().Process)
 	h.commit(prepared)
 }

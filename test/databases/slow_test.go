@@ -43,6 +43,7 @@ type slowSystem struct {
 type slowConfig struct {
 	nodes, databases int
 	direct           bool // without a link, which would hide from the agents when the server closes a connection
+	defaultLimit     bool // of connections, instead of the lowest; nothing then watches the server
 }
 
 // sideBySide runs each test with each kind of database, all at once. t.Parallel would run one for each processor.
@@ -95,7 +96,10 @@ func planSlowSystem(t *testing.T, kind string, cfg slowConfig) *slowSystem {
 		name, err := server.NewDatabase(within(t))
 		must(t, err)
 		dsn := strings.Replace(dsnOf(name), s.server.Address(), address, 1)
-		list += fmt.Sprintf("db%d:\n  %s: %s\n  allow-sql: true\n  max-connections: %d\n", i, key, dsn, s.limit)
+		list += fmt.Sprintf("db%d:\n  %s: %s\n  allow-sql: true\n", i, key, dsn)
+		if !cfg.defaultLimit {
+			list += fmt.Sprintf("  max-connections: %d\n", s.limit)
+		}
 
 		if i == 0 {
 			owner := connect(t, kind, dsnOf(name))
@@ -112,6 +116,10 @@ func planSlowSystem(t *testing.T, kind string, cfg slowConfig) *slowSystem {
 	for _, n := range s.Nodes {
 		must(t, os.WriteFile(n.DatabasesFile, []byte(list), 0o600))
 	}
+	if cfg.defaultLimit {
+		return s
+	}
+
 	s.watch("sessions", s.limit, map[string]string{
 		pg:    "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'concordat:%'",
 		maria: "SELECT COUNT(*) FROM information_schema.processlist WHERE user NOT IN ('root', 'event_scheduler', 'system user')",

@@ -56,7 +56,7 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 		return resp, nil
 	}
 
-	s.activity.markBusy()
+	s.activity.markCalled()
 	settlements, err := s.settleApplications(ctx, db, decisions)
 	for i, span := range spans {
 		if span.Recording() && err == nil {

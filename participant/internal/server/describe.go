@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/branchref"
-	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -23,7 +22,12 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 		if req.GetBusy() { // a standby must be ready to take over: its connections open, and the branches known
 			s.activity.markBusy()
 		}
-		if req.GetBusy() && req.GetStandby() {
+
+		expectsBranch := req.GetBusy()
+		if !req.GetStandby() {
+			expectsBranch = s.activity.calledWithin(warmFor)
+		}
+		if expectsBranch {
 			s.keepWarm()
 		}
 	}
@@ -35,18 +39,6 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(), Orphans: s.apps.orphans(time.Now()),
 	}, nil
-}
-
-// keepWarm calls sqldb.Warmer in the background, unless a call is running or the database does not answer in time.
-func (s *Server) keepWarm() {
-	db, ok := s.rm.(sqldb.Warmer)
-	if !ok || s.reach.failing.Load() || s.warming.Swap(true) {
-		return
-	}
-	s.spawn(func(ctx context.Context) {
-		defer s.warming.Store(false)
-		db.KeepWarm(ctx)
-	})
 }
 
 // ListPrepared returns one page of the prepared branches. It does not call the resource manager, so a branch that

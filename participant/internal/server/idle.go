@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -19,6 +20,9 @@ const (
 	// turnEvery is how often one of the waiting loops runs a round anyway. A ping does not see everything: for example,
 	// a marker may become deletable long after its commit.
 	turnEvery = 5 * time.Second
+	// A loop that a call about a branch has woken waits for a random time between these two. All at once, the loops would
+	// take the open sessions away from that call, and open more.
+	minStagger, maxStagger = 50 * time.Millisecond, 250 * time.Millisecond
 )
 
 // activity knows whether a database is busy or idle, and holds the loops back while it is idle. A nil *activity is
@@ -28,6 +32,7 @@ type activity struct {
 
 	mu        sync.Mutex // guards the fields below
 	busyUntil time.Time
+	calledAt  time.Time     // see markCalled
 	resumed   chan struct{} // closed by the next markBusy; nil if nobody has asked for it
 }
 
@@ -43,6 +48,36 @@ func (a *activity) markBusy() {
 	if a.resumed != nil {
 		close(a.resumed)
 		a.resumed = nil
+	}
+}
+
+// markCalled is markBusy for a call of the leader about a branch.
+func (a *activity) markCalled() {
+	if a == nil {
+		return
+	}
+
+	a.mu.Lock()
+	a.calledAt = time.Now()
+	a.mu.Unlock()
+	a.markBusy()
+}
+
+// calledWithin reports whether the last markCalled was less than d ago.
+func (a *activity) calledWithin(d time.Duration) bool {
+	if a == nil {
+		return false
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return time.Since(a.calledAt) < d
+}
+
+// stagger delays a loop that has just been woken, if a call has woken it.
+func (a *activity) stagger(ctx context.Context) {
+	if a.calledWithin(maxStagger) {
+		_ = retry.Sleep(ctx, minStagger+rand.N(maxStagger-minStagger))
 	}
 }
 
@@ -76,6 +111,7 @@ func (a *activity) awaitRound(ctx context.Context, urgent <-chan struct{}) error
 	if resumed, idle := a.idle(); idle {
 		select {
 		case <-resumed:
+			a.stagger(ctx)
 		case <-a.turns:
 		case <-urgent:
 		case <-ctx.Done():

@@ -18,8 +18,8 @@ import (
 // watched is a database that counts the calls of the background loops, and that a test can take down.
 type watched struct {
 	*applications
-	reads, writes, sessionSearches atomic.Int64
-	down, running                  atomic.Bool
+	reads, writes, sessionSearches, warmings atomic.Int64
+	down, running                            atomic.Bool
 }
 
 func runWatched(t *testing.T, test func(w *watched)) {
@@ -86,6 +86,8 @@ func (w *watched) LongRunning(context.Context) ([]uint32, error) { return read[[
 
 func (w *watched) EndRuns(context.Context, []string) ([]uint64, error) { return nil, nil }
 
+func (w *watched) KeepWarm(context.Context) { w.warmings.Add(1) }
+
 // probe is a probe of the leader.
 func (a *applications) probe(standby, busy bool) {
 	_, err := a.server.Describe(a.Context(), &pb.DescribeRequest{Nodes: map[string]string{"n1": "n1:7001"}, Standby: standby, Busy: busy})
@@ -122,6 +124,36 @@ func TestIdleDatabaseIsLeftNearlyAlone(t *testing.T) {
 		}
 		wantRange(w.fixture, "reads a minute after a commit", w.readsPerMinute(false, false), 71, 72)
 		want(w.fixture, "writes a minute after a commit", w.writes.Load(), 0)
+	})
+}
+
+func TestSessionsStayOpenForFiveMinutesAfterABranch(t *testing.T) {
+	runWatched(t, func(w *watched) {
+		warmingsPerMinute := func(standby, busy bool) int64 {
+			w.readsPerMinute(standby, busy)
+			return w.warmings.Swap(0)
+		}
+		want(w.fixture, "in use, and busy only because of failures", warmingsPerMinute(false, true), 0)
+		want(w.fixture, "as a standby of a busy database", warmingsPerMinute(true, true), 30)
+
+		w.settle(decide(w.add(branchOf("a", 1)), pb.Outcome_COMMIT))
+		want(w.fixture, "as a standby after a branch", warmingsPerMinute(true, false), 0)
+		for range 4 {
+			want(w.fixture, "in use after a branch", warmingsPerMinute(false, false), 30)
+		}
+		want(w.fixture, "in the sixth minute", warmingsPerMinute(false, false), 0)
+	})
+}
+
+func TestLoopsYieldToTheCallThatWakesThem(t *testing.T) {
+	runWatched(t, func(w *watched) {
+		advance(time.Minute + 500*time.Millisecond)
+		w.sessionSearches.Store(0)
+		w.settle(decide(w.add(branchOf("a", 1)), pb.Outcome_COMMIT))
+		advance(40 * time.Millisecond)
+		want(w.fixture, "searches during the transaction", w.sessionSearches.Load(), 0)
+		advance(210 * time.Millisecond)
+		want(w.fixture, "searches afterwards", w.sessionSearches.Load(), 1)
 	})
 }
 

@@ -101,6 +101,7 @@ func (p *pinger) awaitPing(ctx context.Context) {
 		select {
 		case <-time.After(idlePingEvery - busyPingEvery):
 		case <-resumed:
+			p.activity.stagger(ctx)
 		case <-ctx.Done():
 		}
 	}

@@ -42,7 +42,7 @@ type Server struct {
 
 	activity *activity // nil unless rm is an ApplicationDatabase
 	reach    reachability
-	warming  atomic.Bool // see keepWarm
+	warming  warming
 	timeouts timeouts
 
 	offer        atomic.Pointer[map[string]string] // the node addresses in a leader's latest probe, until followOffers takes them

@@ -59,7 +59,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 // applyDecision applies a leader's decision, whose fence is verified. After a failure, settleLater keeps trying.
 func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
 	start := time.Now()
-	s.activity.markBusy()
+	s.activity.markCalled()
 	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
 	// halfway, with its connection, and take time from settleLater. So they share its slots.
 	if s.isSettling(ref) {

@@ -41,7 +41,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	if err := s.fence.verify(ctx, req.GetFence(), true); err != nil {
 		return nil, err
 	}
-	s.activity.markBusy()
+	s.activity.markCalled()
 	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
 	if err != nil {
 		return nil, fmt.Errorf("waiting for another request of transaction %s: %w", work.ID, err)

@@ -70,10 +70,10 @@ type ConnectionLimiter interface {
 	ConnectionLimits(ctx context.Context) (*pb.ConnectionLimits, error)
 }
 
-// Warmer is an optional interface for a Database that needs other sessions after a takeover than as a standby.
+// Warmer is an optional interface for a Database that closes unused sessions.
 type Warmer interface {
-	// KeepWarm opens those sessions, or keeps them open for a few more seconds. The Server calls it about twice a second,
-	// never concurrently, while the leader sends work to another endpoint.
+	// KeepWarm keeps the sessions that one branch needs open for a few more seconds. While the Server expects a branch, it
+	// calls KeepWarm about every 2 s, and never concurrently.
 	KeepWarm(ctx context.Context)
 }
 

@@ -56,6 +56,7 @@ type Client struct {
 
 	lastResponse  atomic.Int64  // State.Now at the last successful call, or 0
 	hasDatabase   atomic.Bool   // by the record that Refresh has last read, which precedes any call
+	busySince     atomic.Int64  // in State.Now; when Busy last became true
 	busyUntil     atomic.Int64  // in State.Now; see Busy
 	settleTimeout retry.Timeout // of a database's Commits and Rollbacks; it doubles when it expires
 	calls         callQueue     // Commits and Rollbacks; see maxSettling

@@ -33,6 +33,9 @@ const (
 	idleStandbyRest = 3500 * time.Millisecond
 	// busyFor is how long a participant counts as busy after a call about a branch.
 	busyFor = 2 * time.Second
+	// wakeStandbysAfter is how long such calls must continue before the standbys are told. They then open sessions for a
+	// takeover, which a single transaction is not worth.
+	wakeStandbysAfter = 250 * time.Millisecond
 )
 
 // Probed returns a channel that is closed once a probe has succeeded, or every endpoint has failed one.
@@ -92,7 +95,17 @@ func (p *Client) isDatabase() bool {
 	return p.hasDatabase.Load() || slices.ContainsFunc(p.Endpoints(), Endpoint.InNode)
 }
 
-func (p *Client) markBusy() { p.busyUntil.Store(int64(p.state.Now() + busyFor)) }
+func (p *Client) markBusy() {
+	now := int64(p.state.Now())
+	if wasIdle := p.busyUntil.Swap(now+int64(busyFor)) <= now; wasIdle {
+		p.busySince.Store(now)
+	}
+}
+
+// needsStandbys reports whether the calls of the last busy period have continued for wakeStandbysAfter.
+func (p *Client) needsStandbys() bool {
+	return time.Duration(p.busyUntil.Load()-p.busySince.Load()) >= busyFor+wakeStandbysAfter
+}
 
 // Busy reports whether the leader has called the participant about a branch, or heard of a failure there, within busyFor.
 func (p *Client) Busy() bool { return p.state.Now() < time.Duration(p.busyUntil.Load()) }
@@ -143,7 +156,8 @@ func (p *Client) probe(ctx context.Context, e Endpoint) (err error) {
 	connecting := conn.GetState() != connectivity.Ready
 	ctx, cancel := context.WithTimeout(ctx, e.timeout)
 	defer cancel()
-	d, err := p.owner.describe(ctx, conn, &pb.DescribeRequest{Standby: standby, Busy: isDatabase && p.Busy()})
+	busy := isDatabase && p.Busy() && (!standby || p.needsStandbys())
+	d, err := p.owner.describe(ctx, conn, &pb.DescribeRequest{Standby: standby, Busy: busy})
 	if err == nil || e.Problem != nil && conn.GetState() == connectivity.Ready {
 		p.adaptTimeout(address, time.Since(start))
 	}
