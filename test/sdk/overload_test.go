@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var overload = flag.Bool("overload", false, "run TestOverload, which takes minutes and needs an idle machine")
@@ -97,9 +99,9 @@ var incidents = []incident{
 	}},
 
 	{"fixed workers", func(s *agency, _ *traffic) {
-		commits := s.closedLoop(10*seatsPool, 15*time.Second)
+		commits, failures := s.closedLoop(10*seatsPool, 15*time.Second)
 		s.Logf("each worker committed %d to %d bookings", slices.Min(commits), slices.Max(commits))
-		s.Check(slices.Min(commits) > 0, "a worker has starved: %v", commits)
+		s.Check(failures == 0, "%d bookings have starved", failures)
 	}},
 }
 
@@ -211,30 +213,35 @@ func (s *agency) audit(t *testing.T) {
 	}
 }
 
-// closedLoop returns how many bookings each worker has committed in the given time.
-func (s *agency) closedLoop(workers int, length time.Duration) []int {
-	commits := make([]int, workers)
+// closedLoop returns how many bookings each worker has committed in the given time, and how many have failed.
+func (s *agency) closedLoop(workers int, length time.Duration) (commits []int, failures int64) {
+	var failed atomic.Int64
+	commits = make([]int, workers)
 	end := time.Now().Add(length)
 	Concurrently(workers, func(i int) {
 		for time.Now().Before(end) {
-			if s.commit(s.booking) && time.Now().Before(end) {
+			if !s.commit(s.booking) {
+				failed.Add(1)
+			} else if time.Now().Before(end) {
 				commits[i]++
 			}
 		}
 	})
-	return commits
+	return commits, failed.Load()
 }
 
+// measureCapacity warms the applications up until the pool is their bottleneck, rather than a JIT compiler.
 func (s *agency) measureCapacity() {
 	const length = 5 * time.Second
-	s.closedLoop(2*seatsPool, length) // warms up
-	for _, commits := range s.closedLoop(3*seatsPool, length) {
-		s.capacity += float64(commits) / length.Seconds()
-	}
-	s.Logf("the capacity is %.1f bookings a second", s.capacity)
-	if s.capacity == 0 {
-		s.FailNow()
-	}
+	eventually.Within(s, 2*time.Minute, "the pool limits the throughput", func() bool {
+		commits, _ := s.closedLoop(3*seatsPool, length)
+		s.capacity = 0
+		for _, n := range commits {
+			s.capacity += float64(n) / length.Seconds()
+		}
+		s.Logf("the capacity is %.1f bookings a second", s.capacity)
+		return s.capacity >= 0.75*seatsPool/seatTime.Seconds()
+	})
 }
 
 // traffic is an open loop: its transactions start at a fixed rate, whether or not earlier ones have ended.

@@ -1,6 +1,7 @@
 package caller
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"log"
@@ -17,15 +18,17 @@ import (
 // adjustment of the limit.
 
 const (
-	minLimit       = 4
-	probeIncrement = 0.05                   // the increase for each commit while the resource is congested
-	queuingDelay   = 250 * time.Millisecond // commits that take this much longer than the fastest one are slow
-	slowCommit     = time.Second            // commits that take this long are always slow
-	fastFor        = 2 * time.Second        // how long fast commits count as evidence against congestion
-	congestedFor   = 5 * time.Second        // how long the limit grows slowly after a decrease
-	stallTimeout   = time.Second            // the limit doubles if no run ends for this long
-	warningGap     = time.Minute            // the time without waiting runs after which the warning is repeated
-	slowCluster    = 2 * time.Second        // waiting this long for the cluster counts as exhaustion
+	minLimit        = 4
+	probeIncrement  = 0.05                   // the increase for each commit while the resource is congested
+	window          = 8                      // the number of commits in the moving average of their durations
+	minTolerance    = 250 * time.Millisecond // how far that average may exceed its baseline without counting as slow
+	maxTolerance    = 500 * time.Millisecond // the same, for transactions that take long
+	assumedBaseline = 500 * time.Millisecond // used if a resource is exhausted before the baseline is known
+	fastFor         = 2 * time.Second        // how long fast commits count as evidence against congestion
+	congestedFor    = 5 * time.Second        // how long the limit grows slowly after a decrease
+	stallTimeout    = time.Second            // the limit doubles if no run ends for this long
+	warningGap      = time.Minute            // the time without waiting runs after which the warning is repeated
+	longWait        = 2 * time.Second        // a longer wait for a leader, or a later failure, suggests overload
 )
 
 // Submitted transactions share one limit. They use no pool that could report exhaustion, but each needs a connection to
@@ -50,10 +53,12 @@ type limit struct {
 	waiting  list.List // the *permit of each waiting run, oldest first
 	resource string    // describes the exhaustion behind the last decrease
 
-	fastest, average time.Duration // of the runs that committed
-	fastUntil        time.Time
-	congestedUntil   time.Time
-	stallsAt         time.Time
+	commits        int           // counted up to window
+	average        time.Duration // of the runs that committed
+	baseline       time.Duration // the lowest average so far, or 0 while it is unknown
+	fastUntil      time.Time
+	congestedUntil time.Time
+	stallsAt       time.Time
 }
 
 // A permit allows one run to execute. The run records its result in the permit before releasing it.
@@ -72,7 +77,7 @@ type permit struct {
 func (ls *limiter) acquire(ctx context.Context, name string, leaderWait, maxWait time.Duration) (_ *permit, resource string) {
 	ls.mu.Lock()
 	l := ls.limitOf(name)
-	if leaderWait > slowCluster { // the runs that arrived during the outage must not all begin at once
+	if leaderWait > longWait { // the runs that arrived during the outage must not all begin at once
 		l.decrease(minLimit, "the cluster had no responsive leader", time.Now())
 	}
 
@@ -170,10 +175,13 @@ func (l *limit) grantWaiting() {
 // adjust changes the limit at the end of p's run, which still counts as running.
 func (l *limit) adjust(p *permit, now time.Time) {
 	l.stallsAt = now.Add(stallTimeout)
+	if p.exhausted != "" && l.baseline == 0 { // a baseline measured from now on would include the queuing
+		l.baseline = assumedBaseline
+	}
 	if took := now.Sub(p.grantedAt); p.committed {
 		l.recordCommit(took, now)
-	} else if p.name == submittedName && took > slowCluster {
-		p.exhausted = "the cluster or a participant did not answer in time"
+	} else if isLimited := !math.IsInf(l.value, 1); isLimited && took > longWait {
+		p.exhausted = cmp.Or(p.exhausted, l.resource) // the overload continues, but now causes timeouts
 	}
 
 	switch commitsAreFast := now.Before(l.fastUntil); {
@@ -200,14 +208,14 @@ func (l *limit) decrease(to float64, resource string, now time.Time) {
 
 // recordCommit updates the moving average of the time that a successful run takes, and decides whether that is fast.
 func (l *limit) recordCommit(took time.Duration, now time.Time) {
-	if isFirst := l.average == 0; isFirst {
-		l.fastest, l.average = took, took
+	l.commits = min(l.commits+1, window)
+	l.average += (took - l.average) / time.Duration(l.commits)
+	if l.commits == window && (l.baseline == 0 || l.average < l.baseline) {
+		l.baseline = l.average
 	}
-	l.fastest = min(l.fastest, took)
-	l.average += (took - l.average) / 8
 
 	l.fastUntil = now
-	if l.average < min(l.fastest+queuingDelay, slowCommit) {
+	if tolerance := min(max(l.baseline, minTolerance), maxTolerance); l.baseline == 0 || l.average < l.baseline+tolerance {
 		l.fastUntil = now.Add(fastFor)
 	}
 }

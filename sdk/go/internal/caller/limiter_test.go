@@ -40,6 +40,7 @@ func TestLimitAdapts(t *testing.T) {
 		result      permit
 		want        float64
 	}{
+		{"a timeout", 0, 10 * time.Second, permit{}, unlimited},
 		{"a fast commit", 0, time.Millisecond, permit{committed: true}, unlimited},
 		{"exhaustion beside fast commits", time.Second, 0, permit{exhausted: "pool"}, unlimited},
 		{"exhaustion without them", fastFor, 0, permit{exhausted: "pool"}, 99},
@@ -48,6 +49,7 @@ func TestLimitAdapts(t *testing.T) {
 		{"a fast commit", 0, time.Millisecond, permit{committed: true}, 99},
 		{"a slow commit", 0, 5 * time.Second, permit{committed: true}, 99.05},
 		{"a slow commit after the congestion", time.Minute, 5 * time.Second, permit{committed: true}, 100.05},
+		{"a timeout under a limit", 0, 10 * time.Second, permit{}, 99},
 	} {
 		now = now.Add(step.after)
 		step.result.grantedAt = now.Add(-step.took)
@@ -62,6 +64,30 @@ func TestSubmittedTransactionsAreLimitedFromTheStart(t *testing.T) {
 	for i := range submittedLimit + 1 {
 		if p, _ := ls.acquire(context.Background(), submittedName, 0, 0); (p != nil) != (i < submittedLimit) {
 			t.Fatalf("transaction %d got the permit %v", i, p)
+		}
+	}
+}
+
+// A transaction that is always slow must not be mistaken for one that is queuing, nor the reverse.
+func TestSlownessIsRelativeToTheBaseline(t *testing.T) {
+	for name, c := range map[string]struct {
+		before, after time.Duration // the duration of commits, before and after the first exhaustion; 0 for no commits
+		limited       bool
+	}{
+		"always slow":               {2 * time.Second, 2 * time.Second, false},
+		"slower than before":        {2 * time.Second, 3 * time.Second, true},
+		"overloaded from the start": {0, 2 * time.Second, true},
+	} {
+		l := &limit{value: 1000, initial: math.Inf(1), running: 100}
+		now := time.Now()
+		for _, took := range []time.Duration{c.before, c.after} {
+			for i := 0; took > 0 && i < 2*window; i++ {
+				l.adjust(&permit{committed: true, grantedAt: now.Add(-took)}, now)
+			}
+			l.adjust(&permit{exhausted: "pool"}, now)
+		}
+		if l.hasRoom() == c.limited {
+			t.Errorf("%s: the limit is %v", name, l.value)
 		}
 	}
 }

@@ -26,7 +26,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	if err != nil {
 		return cluster.Result{ID: t.ID}, false, err
 	}
-	defer t.limiter.release(permit)
+	defer t.releasePermit(permit)
 
 	st, err := t.awaitLeader(ctx) // the leader may have failed during the wait for the permit
 	if err != nil {
@@ -74,9 +74,6 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	}
 
 	result, retry, err := t.commit(ctx, st, r)
-	if t.cluster.WasOverloadedSince(permit.grantedAt) {
-		permit.exhausted = "the cluster reached one of its quotas"
-	}
 	if err != nil {
 		t.noteCommitFailure(ctx, st, err)
 		if !errors.Is(err, wire.ErrUnknownOutcome) {
@@ -128,6 +125,13 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 		return nil, (&wire.Error{ID: t.ID}).Because(ctx.Err())
 	}
 	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The exhausted resource: " + resource}
+}
+
+func (t *transaction) releasePermit(p *permit) {
+	if p.exhausted == "" && t.cluster.WasOverloadedSince(p.grantedAt) {
+		p.exhausted = "the cluster reached one of its quotas"
+	}
+	t.limiter.release(p)
 }
 
 var errRetryNotAdmitted = errors.New("it was not retried, because its concurrency limit was reached")

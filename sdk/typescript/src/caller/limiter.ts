@@ -16,10 +16,14 @@ const SUBMITTED_LIMIT = 256;
 const MIN_LIMIT = 4;
 /** The increase for each commit while the resource is congested. */
 const PROBE_INCREMENT = 0.05;
-/** Commits that take this much longer than the fastest one are slow. */
-const QUEUING_DELAY = 250;
-/** Commits that take this long are always slow. */
-const SLOW_COMMIT = 1000;
+/** The number of commits in the moving average of their durations. */
+const WINDOW = 8;
+/** How far that average may exceed its baseline without counting as slow. */
+const MIN_TOLERANCE = 250;
+/** The same, for transactions that take long. */
+const MAX_TOLERANCE = 500;
+/** Used if a resource is exhausted before the baseline is known. */
+const ASSUMED_BASELINE = 500;
 /** How long fast commits count as evidence against congestion. */
 const FAST_FOR = 2000;
 /** How long the limit grows slowly after a decrease. */
@@ -28,8 +32,8 @@ const CONGESTED_FOR = 5000;
 const STALL_TIMEOUT = 1000;
 /** The time without waiting runs after which the warning is repeated. */
 const WARNING_GAP = 60_000;
-/** Waiting this long for the cluster counts as exhaustion. */
-const SLOW_CLUSTER = 2000;
+/** A longer wait for a leader, or a later failure, suggests overload. */
+const LONG_WAIT = 2000;
 
 /** Allows one run to execute. The run records its result in the permit before releasing it. */
 export interface Permit {
@@ -59,7 +63,7 @@ export class Limiter {
     this.#limits.set(name, limit);
 
     // The runs that arrived during an outage must not all begin at once.
-    if (leaderWait > SLOW_CLUSTER) limit.decrease(MIN_LIMIT, "the cluster had no responsive leader");
+    if (leaderWait > LONG_WAIT) limit.decrease(MIN_LIMIT, "the cluster had no responsive leader");
 
     // A transaction inside another one must not wait, because the outer one holds locks, and perhaps the last permit.
     const permit = { limit, grantedAt: 0 };
@@ -119,8 +123,12 @@ class Limit {
 
   readonly #initial: number;
   #value: number;
-  #fastestCommit = Number.POSITIVE_INFINITY;
-  #averageCommit?: number;
+  /** Counted up to WINDOW. */
+  #commits = 0;
+  /** The average duration of the runs that committed. */
+  #average = 0;
+  /** The lowest average so far. */
+  #baseline = Number.POSITIVE_INFINITY;
   #fastUntil = 0;
   #congestedUntil = 0;
   #stallsAt = 0;
@@ -151,11 +159,15 @@ class Limit {
   /** Changes the limit at the end of the permit's run, which still counts as running. */
   adjust(permit: Permit, now: number): void {
     this.#stallsAt = now + STALL_TIMEOUT;
+
+    // A baseline that is measured from now on would include the queuing.
+    if (permit.exhausted && !Number.isFinite(this.#baseline)) this.#baseline = ASSUMED_BASELINE;
+
     const took = now - permit.grantedAt;
     if (permit.committed) {
       this.#recordCommit(took, now);
-    } else if (this.name === SUBMITTED && took > SLOW_CLUSTER) {
-      permit.exhausted = "the cluster or a participant did not answer in time";
+    } else if (Number.isFinite(this.#value) && took > LONG_WAIT) {
+      permit.exhausted ??= this.resource; // the overload continues, but now causes timeouts
     }
 
     const commitsAreFast = now < this.#fastUntil;
@@ -179,11 +191,11 @@ class Limit {
 
   /** Updates the moving average of the time that a successful run takes, and decides whether that is fast. */
   #recordCommit(took: number, now: number): void {
-    this.#averageCommit ??= took;
-    this.#averageCommit += (took - this.#averageCommit) / 8;
-    this.#fastestCommit = Math.min(this.#fastestCommit, took);
+    this.#commits = Math.min(this.#commits + 1, WINDOW);
+    this.#average += (took - this.#average) / this.#commits;
+    if (this.#commits === WINDOW) this.#baseline = Math.min(this.#baseline, this.#average);
 
-    const isFast = this.#averageCommit < Math.min(this.#fastestCommit + QUEUING_DELAY, SLOW_COMMIT);
+    const isFast = this.#average < this.#baseline + Math.min(Math.max(this.#baseline, MIN_TOLERANCE), MAX_TOLERANCE);
     this.#fastUntil = isFast ? now + FAST_FOR : now;
   }
 

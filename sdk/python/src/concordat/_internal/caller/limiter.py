@@ -26,13 +26,15 @@ _SUBMITTED_LIMIT = 256
 
 _MIN_LIMIT = 4
 _PROBE_INCREMENT = 0.05  # the increase for each commit while the resource is congested
-_QUEUING_DELAY = 0.25  # commits that take this much longer than the fastest one are slow
-_SLOW_COMMIT = 1  # commits that take this long are always slow
+_WINDOW = 8  # the number of commits in the moving average of their durations
+_MIN_TOLERANCE = 0.25  # how far that average may exceed its baseline without counting as slow
+_MAX_TOLERANCE = 0.5  # the same, for transactions that take long
+_ASSUMED_BASELINE = 0.5  # used if a resource is exhausted before the baseline is known
 _FAST_FOR = 2  # how long fast commits count as evidence against congestion
 _CONGESTED_FOR = 5  # how long the limit grows slowly after a decrease
 _STALL_TIMEOUT = 1  # the limit doubles if no run ends for this long
 _WARNING_GAP = 60  # the time without waiting runs after which the warning is repeated
-_SLOW_CLUSTER = 2  # waiting this long for the cluster counts as exhaustion
+_LONG_WAIT = 2  # a longer wait for a leader, or a later failure, suggests overload
 
 
 @dataclass(eq=False)
@@ -60,7 +62,7 @@ class Limiter:
         """
         with self._mutex:
             limit = self._limits.get(name) or self._limits.setdefault(name, _Limit(name))
-            if leader_wait > _SLOW_CLUSTER:  # the runs that arrived during the outage must not all begin at once
+            if leader_wait > _LONG_WAIT:  # the runs that arrived during the outage must not all begin at once
                 limit.decrease(_MIN_LIMIT, "the cluster had no responsive leader")
 
             # A transaction inside another one must not wait: the outer one holds locks, and perhaps the last permit.
@@ -124,8 +126,9 @@ class _Limit:
         self.resource = "the connections to the cluster"  # describes the exhaustion behind the last decrease
 
         self._value = self._initial = _SUBMITTED_LIMIT if name == SUBMITTED else math.inf
-        self._fastest_commit = math.inf
-        self._average_commit = 0.0
+        self._commits = 0  # counted up to _WINDOW
+        self._average = 0.0  # the average duration of the runs that committed
+        self._baseline = math.inf  # the lowest average so far
         self._fast_until = self._congested_until = self._stalls_at = -math.inf
 
     @property
@@ -145,11 +148,14 @@ class _Limit:
     def adjust(self, permit: Permit, now: float) -> None:
         """Change the limit at the end of the permit's run, which still counts as running."""
         self._stalls_at = now + _STALL_TIMEOUT
+        if permit.exhausted and math.isinf(self._baseline):
+            self._baseline = _ASSUMED_BASELINE  # one that is measured from now on would include the queuing
+
         took = now - permit.granted_at
         if permit.committed:
             self._record_commit(took, now)
-        elif self.name == SUBMITTED and took > _SLOW_CLUSTER:
-            permit.exhausted = "the cluster or a participant did not answer in time"
+        elif math.isfinite(self._value) and took > _LONG_WAIT:
+            permit.exhausted = permit.exhausted or self.resource  # the overload continues, but now causes timeouts
 
         commits_are_fast = now < self._fast_until
         if permit.exhausted:
@@ -172,11 +178,12 @@ class _Limit:
 
     def _record_commit(self, took: float, now: float) -> None:
         """Update the moving average of the time that a successful run takes, and decide whether that is fast."""
-        is_first = math.isinf(self._fastest_commit)
-        self._average_commit += (took - self._average_commit) / (1 if is_first else 8)
-        self._fastest_commit = min(self._fastest_commit, took)
+        self._commits = min(self._commits + 1, _WINDOW)
+        self._average += (took - self._average) / self._commits
+        if self._commits == _WINDOW:
+            self._baseline = min(self._baseline, self._average)
 
-        is_fast = self._average_commit < min(self._fastest_commit + _QUEUING_DELAY, _SLOW_COMMIT)
+        is_fast = self._average < self._baseline + min(max(self._baseline, _MIN_TOLERANCE), _MAX_TOLERANCE)
         self._fast_until = now + _FAST_FOR if is_fast else now
 
     def double_if_stalled(self) -> None:

@@ -11,6 +11,7 @@ import java.util.Set;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicLong;
 
 /**
  * The concurrency limits of a client's transaction names. All times are in milliseconds.
@@ -32,10 +33,14 @@ final class Limiter {
     private static final int MIN_LIMIT = 4;
     /** The increase for each commit while the resource is congested. */
     private static final double PROBE_INCREMENT = 0.05;
-    /** Commits that take this much longer than the fastest one are slow. */
-    private static final long QUEUING_DELAY = 250;
-    /** Commits that take this long are always slow. */
-    private static final long SLOW_COMMIT = 1000;
+    /** The number of commits in the moving average of their durations. */
+    private static final int WINDOW = 8;
+    /** How far that average may exceed its baseline without counting as slow. */
+    private static final double MIN_TOLERANCE = 250;
+    /** The same, for transactions that take long. */
+    private static final double MAX_TOLERANCE = 500;
+    /** Used if a resource is exhausted before the baseline is known. */
+    private static final double ASSUMED_BASELINE = 500;
     /** How long fast commits count as evidence against congestion. */
     private static final long FAST_FOR = 2000;
     /** How long the limit grows slowly after a decrease. */
@@ -44,13 +49,13 @@ final class Limiter {
     private static final long STALL_TIMEOUT = 1000;
     /** The time without waiting runs after which the warning is repeated. */
     private static final long WARNING_GAP = 60_000;
-    /** Waiting this long for the cluster counts as exhaustion. */
-    private static final long SLOW_CLUSTER = 2000;
+    /** A longer wait for a leader, or a later failure, suggests overload. */
+    private static final long LONG_WAIT = 2000;
 
     /** Contains only the names that have a run in progress. */
     private final Map<String, Limit> limits = new HashMap<>();
 
-    private long quietUntil = Long.MIN_VALUE;
+    private final AtomicLong quietUntil = new AtomicLong(Long.MIN_VALUE);
 
     /** Allows one run to execute. The run records its result in the permit before closing it. */
     final class Permit {
@@ -81,7 +86,7 @@ final class Limiter {
         Permit permit;
         synchronized (this) {
             Limit limit = limits.computeIfAbsent(name, Limit::new);
-            if (leaderWait > SLOW_CLUSTER) { // The runs that arrived during the outage must not all begin at once.
+            if (leaderWait > LONG_WAIT) { // The runs that arrived during the outage must not all begin at once.
                 limit.decrease(MIN_LIMIT, "the cluster had no responsive leader");
             }
 
@@ -91,10 +96,10 @@ final class Limiter {
                 limit.grant(permit);
                 return permit;
             }
-            warnIfStarting(limit);
             limit.waiting.add(permit);
         }
 
+        warnIfStarting(permit.limit);
         try {
             await(permit, Timers.now() + maxWait);
         } catch (InterruptedException e) {
@@ -115,13 +120,13 @@ final class Limiter {
     }
 
     private void warnIfStarting(Limit limit) {
-        if (Timers.now() > quietUntil) {
+        long now = Timers.now();
+        if (now > quietUntil.getAndSet(now + WARNING_GAP)) {
             LOG.log(
                     Level.WARNING,
                     "limiting the concurrency of the transaction " + limit.name + ", because a resource was exhausted: "
                             + limit.resource + "; see docs/operate/runbook.md#overload");
         }
-        quietUntil = Timers.now() + WARNING_GAP;
     }
 
     private void await(Permit permit, long deadline) throws InterruptedException {
@@ -160,10 +165,15 @@ final class Limiter {
         double value;
         int running;
         /** Describes the exhaustion behind the last decrease. */
-        String resource = "the connections to the cluster";
+        volatile String resource = "the connections to the cluster";
 
-        double fastestCommit = Double.POSITIVE_INFINITY;
-        double averageCommit;
+        /** Counted up to WINDOW. */
+        int commits;
+        /** The average duration of the runs that committed. */
+        double average;
+        /** The lowest average so far. */
+        double baseline = Double.POSITIVE_INFINITY;
+
         long fastUntil = Long.MIN_VALUE;
         long congestedUntil = Long.MIN_VALUE;
         long stallsAt = Long.MIN_VALUE;
@@ -195,11 +205,15 @@ final class Limiter {
         /** Changes the limit at the end of the permit's run, which still counts as running. */
         void adjust(Permit permit, long now) {
             stallsAt = now + STALL_TIMEOUT;
+            if (permit.exhausted != null && Double.isInfinite(baseline)) {
+                baseline = ASSUMED_BASELINE; // One that is measured from now on would include the queuing.
+            }
+
             long took = now - permit.grantedAt;
             if (permit.committed) {
                 recordCommit(took, now);
-            } else if (name.equals(SUBMITTED) && took > SLOW_CLUSTER) {
-                permit.exhausted = "the cluster or a participant did not answer in time";
+            } else if (permit.exhausted == null && Double.isFinite(value) && took > LONG_WAIT) {
+                permit.exhausted = resource; // The overload continues, but now causes timeouts.
             }
 
             boolean commitsAreFast = now < fastUntil;
@@ -228,11 +242,13 @@ final class Limiter {
 
         /** Updates the moving average of the time that a successful run takes, and decides whether that is fast. */
         void recordCommit(long took, long now) {
-            boolean isFirst = Double.isInfinite(fastestCommit);
-            averageCommit += (took - averageCommit) / (isFirst ? 1 : 8);
-            fastestCommit = Math.min(fastestCommit, (double) took);
+            commits = Math.min(commits + 1, WINDOW);
+            average += (took - average) / commits;
+            if (commits == WINDOW) {
+                baseline = Math.min(baseline, average);
+            }
 
-            boolean isFast = averageCommit < Math.min(fastestCommit + QUEUING_DELAY, SLOW_COMMIT);
+            boolean isFast = average < baseline + Math.min(Math.max(baseline, MIN_TOLERANCE), MAX_TOLERANCE);
             fastUntil = isFast ? now + FAST_FOR : now;
         }
 
